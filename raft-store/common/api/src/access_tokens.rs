@@ -38,7 +38,7 @@ pub struct CreateAccessToken {
 }
 
 impl CreateAccessToken {
-    /// A token that never expires, and that only its role restricts.
+    /// Creates a request for a token that never expires and is restricted only by its role.
     pub fn new(name: impl Into<String>, role: AccessRole) -> Self {
         Self { name: name.into(), role, drone: None, namespace: None, expires_in_ms: None, templates: None }
     }
@@ -50,12 +50,12 @@ impl CreateAccessToken {
         with_templates(templates: Vec<String>) = Some(templates);
     }
 
-    /// What its holder may do.
+    /// Returns the permissions that the token grants.
     pub fn grant(&self) -> AccessGrant {
         AccessGrant { role: self.role, drone: self.drone.clone(), namespace: self.namespace.clone() }
     }
 
-    /// Checks every field but `templates`, which only some controllers can enforce.
+    /// Validates every field except `templates`, which only some controllers can enforce.
     pub fn check(&self) -> Result<(), FieldError> {
         if self.name.is_empty() {
             return Err(FieldError::new("name", "must not be empty"));
@@ -72,12 +72,12 @@ impl CreateAccessToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessTokenInfo {
-    /// Its name.
+    /// The token's name.
     pub name: String,
     /// The role that the token grants.
     #[serde(flatten)]
     pub grant: AccessGrant,
-    /// Cluster time in milliseconds.
+    /// When the token was created, in milliseconds of cluster time.
     pub created_at: u64,
     /// Remaining lifetime in milliseconds; absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -95,15 +95,15 @@ pub struct AccessTokenInfo {
 pub struct CreatedAccessToken {
     /// The secret to send as `Authorization: Bearer`. It is shown only here.
     pub secret: String,
-    /// The rest.
+    /// The token's name, permissions and lifetime.
     #[serde(flatten)]
     pub token: AccessTokenInfo,
 }
 
-/// One page of a listing.
+/// One page of access tokens.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct AccessTokenPage {
-    /// The rows.
+    /// The access tokens on this page.
     pub tokens: Vec<AccessTokenInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,7 +118,7 @@ pub struct AccessInfo {
     /// Name of the caller's access token; absent if the controller does not check tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// What its holder may do; absent if the controller checks none.
+    /// The caller's permissions; absent if the controller does not check tokens.
     #[serde(flatten)]
     #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,

@@ -1,4 +1,4 @@
-//! Alarms, which start a key at a time of day: the bodies of their routes, and their messages on the drone socket.
+//! Request bodies and drone socket messages for alarms, which start a key at a wall-clock time.
 
 use crate::schemas;
 use holdfast_types::builders;
@@ -22,23 +22,23 @@ pub struct AlarmTime {
     /// Seconds from now, which may have a fraction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub in_seconds: Option<f64>,
-    /// A time in RFC 3339, such as `2027-01-31T12:00:00Z`. One in the past is due at once.
+    /// An RFC 3339 time, such as `2027-01-31T12:00:00Z`. A time in the past is due immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
 }
 
 impl AlarmTime {
-    /// After this many seconds.
+    /// Creates an alarm time that is `seconds` from now.
     pub fn in_seconds(seconds: f64) -> Self {
         Self { in_seconds: Some(seconds), at: None }
     }
 
-    /// At this time, in RFC 3339.
+    /// Creates an alarm time from an RFC 3339 timestamp.
     pub fn at(time: impl Into<String>) -> Self {
         Self { in_seconds: None, at: Some(time.into()) }
     }
 
-    /// The time in milliseconds since 1970, as of `now_ms`. Rounded up, so that an alarm is never early.
+    /// Returns the Unix time in milliseconds, given `now_ms`. Rounds up, so an alarm is never early.
     pub fn resolve(&self, now_ms: u64) -> Result<u64, FieldError> {
         match (self.in_seconds, &self.at) {
             (Some(seconds), None) if (0.0..=IN_SECONDS_MAX).contains(&seconds) => {
@@ -67,7 +67,7 @@ fn parse_time(text: &str) -> Option<u64> {
     u64::try_from(nanos.max(0).unsigned_abs().div_ceil(NANOS_PER_MS)).ok().filter(|ms| *ms <= AT_MS_MAX)
 }
 
-/// Milliseconds since 1970 as RFC 3339 in UTC, with a fraction only if there is one.
+/// Formats `unix_ms` as RFC 3339 in UTC, omitting a zero fraction.
 pub fn rfc3339(unix_ms: u64) -> String {
     let nanos = u128::from(unix_ms.min(AT_MS_MAX)) * NANOS_PER_MS;
     let time = OffsetDateTime::from_unix_timestamp_nanos(nanos.cast_signed());
@@ -86,7 +86,7 @@ pub struct WakeKey {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The tag with which it is acquired.
+    /// The tag with which the key is acquired.
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
@@ -97,14 +97,14 @@ pub struct WakeKey {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 0, maximum = 3_162_240_000_u64)]
     pub in_seconds: Option<f64>,
-    /// A time in RFC 3339, such as `2027-01-31T12:00:00Z`. One in the past is due at once.
+    /// An RFC 3339 time, such as `2027-01-31T12:00:00Z`. A time in the past is due immediately.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(format = DateTime)]
     pub at: Option<String>,
 }
 
 impl WakeKey {
-    /// Wakes the key of this name in the default namespace.
+    /// Creates a request to wake the key `name` in the default namespace.
     pub fn new(name: impl Into<String>, template: impl Into<String>, time: AlarmTime) -> Self {
         let AlarmTime { in_seconds, at } = time;
         Self { name: name.into(), template: template.into(), in_seconds, at, ..Self::default() }
@@ -115,12 +115,12 @@ impl WakeKey {
         with_tag(tag: impl Into<String>) = tag.into();
     }
 
-    /// The key to wake.
+    /// Returns the key to wake.
     pub fn key(&self) -> KeyConfig {
         KeyConfig { name: self.name.clone(), namespace: self.namespace.clone(), tag: self.tag.clone() }
     }
 
-    /// When to wake it.
+    /// Returns when to wake the key.
     pub fn time(&self) -> AlarmTime {
         AlarmTime { in_seconds: self.in_seconds, at: self.at.clone() }
     }
@@ -130,49 +130,49 @@ impl WakeKey {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AlarmInfo {
-    /// Its time, in RFC 3339 and UTC.
+    /// When the alarm is due, in RFC 3339 and UTC.
     #[schema(format = DateTime)]
     pub at: String,
-    /// Whether the leader has recorded that its time has come. From then on the key counts as kept.
+    /// Whether the leader has recorded the alarm as due. From then on the key is treated as a kept key.
     pub due: bool,
-    /// The template that it starts.
+    /// The template that the alarm starts.
     pub template: String,
-    /// Its backend has ended it, but that backend's files are not saved yet. It starts nothing unless they
-    /// are lost. A backend never sees such an alarm on its socket.
+    /// The key's backend has cleared the alarm, but its files are not saved yet. The alarm starts the key
+    /// only if those files are lost. A backend never sees such an alarm on its socket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_save: bool,
 }
 
-/// What a drone asks on behalf of a backend. Nothing outlives a session, and every query is safe to repeat.
+/// A drone's alarm request on behalf of a backend. It is idempotent, and is dropped with its session.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AlarmQuery {
-    /// The backend.
+    /// The id of the requesting backend.
     pub backend: String,
-    /// Its fencing token.
+    /// The backend's fencing token.
     pub token: u64,
-    /// What it wants.
+    /// The requested operation.
     pub action: AlarmAction,
 }
 
-/// See [`AlarmQuery`].
+/// The operation of an [`AlarmQuery`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum AlarmAction {
-    /// A linearizable read.
+    /// Reads the key's alarm linearizably.
     Read {},
-    /// Replies once the key has an alarm that is due, which may be out of date on arrival. It replaces the backend's earlier wait,
-    /// which then gets no reply.
+    /// Replies once the key's alarm is due; the reply may be stale on arrival. Replaces the backend's earlier
+    /// wait, which then gets no reply.
     Wait {},
     /// Sets, moves or deletes the alarm. The reply comes after the commit.
     Change {
-        /// Grows with each request of the backend, also across restarts of the drone. A change is ignored after one with the same
-        /// or a higher number, so that a delayed proposal cannot undo a later request.
+        /// Increases with each request of the backend, even across drone restarts. A change is ignored unless
+        /// its number is the highest so far, so a delayed proposal cannot undo a later request.
         sequence: u64,
-        /// Absent to delete the alarm.
+        /// The new alarm time, or `None` to delete the alarm.
         time: Option<AlarmTime>,
     },
 }
 
-/// Why an [`AlarmQuery`] has no result.
+/// Why an [`AlarmQuery`] failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AlarmFailure {
     /// The backend does not hold its key any more. Nothing was changed.
@@ -189,7 +189,7 @@ pub enum AlarmFailure {
 /// The reply to an [`AlarmQuery`]: the key's alarm, if it has one.
 pub type AlarmReply = Result<Option<AlarmInfo>, AlarmFailure>;
 
-/// Most reads and changes of one session that may be without a reply. Waits do not count.
+/// Maximum number of outstanding alarm reads and changes per session. Waits are not counted.
 pub const QUERIES_MAX: usize = 64;
 
 #[cfg(test)]

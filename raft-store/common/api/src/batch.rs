@@ -1,6 +1,6 @@
 //! POST `/ctrl/batch`: concurrent calls of one client share a request.
 //!
-//! The bodies of calls and results stay raw JSON, so that the code of the plain routes writes and reads them.
+//! Call and result bodies stay raw JSON, so that the code of the individual routes can be reused.
 
 use crate::http::{ConnectRequest, ConnectResponse};
 use crate::lock::{AcquireLock, LockLease, ReleaseLock, ReleaseResult};
@@ -12,9 +12,9 @@ use utoipa::ToSchema;
 
 /// The route's path.
 pub const PATH: &str = "/ctrl/batch";
-/// Most calls in one batch.
+/// Maximum number of calls in one batch.
 pub const CALLS_MAX: usize = 256;
-/// The status of a call that would have had to wait. Nothing was done.
+/// The status of a call that was not executed because it would block. The client must send it alone.
 pub const SEND_ALONE_STATUS: u16 = 307;
 
 /// POST `/ctrl/batch`.
@@ -42,18 +42,19 @@ pub struct BatchCall<'a> {
     #[serde(default, borrow, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ConnectRequest>)]
     pub connect: Option<&'a RawValue>,
-    /// As the header `x-holdfast-claim`.
+    /// Equivalent to the header `x-holdfast-claim`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub claim: Option<Cow<'a, str>>,
-    /// As the header `x-holdfast-managed`.
+    /// Equivalent to the header `x-holdfast-managed`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub managed: bool,
-    /// As the header `Idempotency-Key`. A retry by the plain route must repeat the call's body byte for byte.
+    /// Equivalent to the header `Idempotency-Key`. A retry on the call's own route must repeat its body byte
+    /// for byte.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub idempotency_key: Option<Cow<'a, str>>,
-    /// As the header `x-request-id`.
+    /// Equivalent to the header `x-request-id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub request_id: Option<Cow<'a, str>>,
@@ -67,10 +68,11 @@ pub struct BatchResponse<'a> {
     pub results: Vec<CallResult<'a>>,
 }
 
-/// The response that a call's plain route would have given.
+/// The response that a call would have received on its own route.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct CallResult<'a> {
-    /// The HTTP status. 307 means that the call would have had to wait: nothing was done, so send it by its plain route.
+    /// The HTTP status. 307 means that the call would have blocked and was not executed: send it to its own
+    /// route.
     pub status: u16,
     /// The body. Absent with status 307.
     #[serde(default, borrow, skip_serializing_if = "Option::is_none")]
@@ -79,7 +81,7 @@ pub struct CallResult<'a> {
     /// Whether the result is replayed from an earlier request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replayed: bool,
-    /// As the header `Retry-After`, in seconds.
+    /// Equivalent to the header `Retry-After`, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_after: Option<u64>,
 }

@@ -1,5 +1,5 @@
-//! The encoding of messages that carry much of a command's input or output, or of a template's code. It is
-//! the same over HTTP, between controllers, and on the drone's socket.
+//! The binary encoding of messages with a large payload: a command's input or output, or a template's code.
+//! HTTP, the links between controllers and the drone socket all use it.
 //!
 //! A message is plain JSON if its payload fits in [`CHUNK_BYTES_MAX`]. Otherwise the JSON has an empty
 //! payload, and is followed by a zero byte, the payload's length in four big-endian bytes, and the payload.
@@ -14,20 +14,20 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, Error};
 use std::ffi::CStr;
 
-/// The content type of such a body.
+/// The content type of a bulk-encoded body.
 pub const MEDIA_TYPE: &str = "application/vnd.holdfast.bulk";
-/// The largest payload. It leaves room in a body for the JSON, which may hold a chunk of `stderr`.
+/// Maximum payload size. It leaves room in the body for the JSON, which may hold a chunk of `stderr`.
 pub const PAYLOAD_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * CHUNK_BYTES_MAX;
 
 /// A message that may have a payload.
 pub trait Bulk {
-    /// The `data` of an input or an object, or the `stdout` of an output.
+    /// Returns the payload: the `data` of an input or an object, or the `stdout` of an output.
     fn payload(&mut self) -> Option<&mut Vec<u8>> {
         None
     }
 }
 
-/// Writes a message.
+/// Encodes `message`, appending its payload as raw bytes if that exceeds [`CHUNK_BYTES_MAX`].
 pub fn encode(mut message: impl Bulk + Serialize) -> serde_json::Result<Vec<u8>> {
     let payload = message.payload().filter(|payload| payload.len() > CHUNK_BYTES_MAX).map(std::mem::take);
     let mut bytes = serde_json::to_vec(&message)?;
@@ -40,7 +40,7 @@ pub fn encode(mut message: impl Bulk + Serialize) -> serde_json::Result<Vec<u8>>
     Ok(bytes)
 }
 
-/// Reads a message in either form.
+/// Decodes a message from plain JSON or from the bulk encoding.
 pub fn decode<M: Bulk + DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<M> {
     let Ok(json) = CStr::from_bytes_until_nul(bytes) else { return serde_json::from_slice(bytes) };
     let mut message: M = serde_json::from_slice(json.to_bytes())?;

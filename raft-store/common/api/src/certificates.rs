@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 /// The ACME directory of Let's Encrypt.
 pub const DEFAULT_ACME_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
-/// Longest email address or directory URL.
+/// Maximum length of an email address or directory URL.
 const TEXT_BYTES_MAX: usize = 255;
 
 /// POST `/ctrl/acme`.
@@ -17,16 +17,17 @@ const TEXT_BYTES_MAX: usize = 255;
 pub struct EnableAcme {
     /// The contact address of the account at the CA.
     pub email: String,
-    /// The `https` URL of the CA's directory. By default the one in use, or else that of Let's Encrypt.
+    /// The `https` URL of the CA's directory. Defaults to the current directory, or else Let's Encrypt's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// Deactivates the cluster's account at the CA and registers another, as after the theft of a backup.
+    /// Deactivates the cluster's account at the CA and registers a new one, for example after a backup was
+    /// stolen.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_account: bool,
 }
 
 impl EnableAcme {
-    /// Uses the default directory.
+    /// Creates a request that uses the default ACME directory.
     pub fn new(email: impl Into<String>) -> Self {
         Self { email: email.into(), directory: None, new_account: false }
     }
@@ -36,7 +37,7 @@ impl EnableAcme {
         with_new_account(new_account: bool) = new_account;
     }
 
-    /// Checks the form of both fields.
+    /// Validates `email` and `directory`.
     pub fn check(&self) -> Result<(), FieldError> {
         check_text("email", &self.email, TEXT_BYTES_MAX)?;
         let (user, domain) = self.email.split_once('@').unwrap_or_default();
@@ -82,7 +83,7 @@ pub struct InstallCertificate {
 }
 
 impl InstallCertificate {
-    /// Takes the key and the chain in one text.
+    /// Creates a request from PEM text that contains both the private key and the chain.
     pub fn new(pem: impl Into<String>) -> Self {
         Self { pem: SecretText::new(pem) }
     }
@@ -93,10 +94,10 @@ impl InstallCertificate {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum CertificateSource {
-    /// The cluster orders it.
+    /// The cluster orders the certificate from an ACME CA.
     #[default]
     Acme,
-    /// An operator has installed it.
+    /// An operator installed the certificate.
     Own,
 }
 
@@ -105,14 +106,14 @@ pub enum CertificateSource {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum CertificateState {
-    /// The first order has not ended yet.
+    /// The first order has not finished yet.
     #[default]
     Pending,
-    /// It is served and has not expired.
+    /// The certificate is being served and has not expired.
     Valid,
-    /// The last attempt to order it has failed. With `expires_at`, an earlier certificate is still served.
+    /// The last order failed. If `expires_at` is set, an earlier certificate is still served.
     Failing,
-    /// It has expired.
+    /// The certificate has expired.
     Expired,
 }
 
@@ -122,32 +123,33 @@ pub enum CertificateState {
 pub struct CertificateInfo {
     /// A host name, or a wildcard such as `*.example.net`.
     pub name: String,
-    /// Where it comes from.
+    /// Whether the certificate is ordered by the cluster or installed by an operator.
     pub source: CertificateSource,
-    /// Whether it is usable.
+    /// Whether the certificate is usable.
     pub state: CertificateState,
-    /// The start of its validity.
+    /// When the certificate becomes valid.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_from: Option<u64>,
-    /// The end of its validity.
+    /// When the certificate expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
-    /// When the cluster will order or renew it. Absent if it will not.
+    /// When the cluster will next order or renew the certificate. Absent if no order is planned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_attempt_at: Option<u64>,
-    /// Why the last attempt has failed, in the CA's own words if the CA has refused.
+    /// Why the last order failed. If the CA refused it, this is the CA's message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// What is wrong with the name's DNS records, although it has an ordered certificate.
+    /// A problem with the DNS records of a name that already has an ordered certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns_problem: Option<String>,
 }
 
-/// One page of GET `/ctrl/certificates`, which can be empty even if more follow, or what POST has installed.
+/// One page of GET `/ctrl/certificates`, or the certificates that a POST installed. A page can be empty even
+/// if more follow.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CertificatePage {
-    /// Sorted by name.
+    /// The certificates, sorted by name.
     pub certificates: Vec<CertificateInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,77 +1,77 @@
 //! Certificates on the proxy socket.
 //!
-//! The proxy answers each [`CertificateUpdate`] with a [`CertificateReport`], and the controller sends the
-//! next update only then. So at most one update is ahead of a route on the socket.
+//! The controller sends the next [`CertificateUpdate`] only after the proxy has answered the last with a
+//! [`CertificateReport`]. A route therefore queues behind at most one update on the socket.
 
 use holdfast_types::SecretText;
 use serde::{Deserialize, Serialize};
 
-/// Changes of what a proxy must serve.
+/// An incremental update of the certificates and ACME challenges that a proxy must serve.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateUpdate {
-    /// Replaces the last value. It is `None` while the cluster orders no certificates.
+    /// Replaces the proxy's ACME challenges. `None` while the cluster orders no certificates.
     pub acme: Option<AcmeChallenges>,
-    /// A full listing begins, and the proxy's cursor is void. At the next `cursor`, the proxy drops the names
-    /// that no update from this one on has listed.
+    /// Starts a full listing and invalidates the proxy's cursor. At the next `cursor`, the proxy drops every
+    /// name that the listing did not include.
     pub restarts: bool,
-    /// Each replaces what the proxy has for its name.
+    /// The changed names. Each entry replaces the proxy's certificates for that name.
     pub names: Vec<NamedCertificates>,
-    /// Set once the proxy has everything. With it, a later session gets only what has changed.
+    /// Set once the proxy is up to date. A later session presents it to receive only the changes.
     pub cursor: Option<String>,
 }
 
-/// What a proxy needs to answer the CA.
+/// The data that a proxy needs to answer the CA's challenges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AcmeChallenges {
-    /// Of the account's key. `TOKEN.THUMBPRINT` answers any HTTP-01 challenge (RFC 8555, section 8.1).
+    /// The account key's thumbprint. `TOKEN.THUMBPRINT` answers any HTTP-01 challenge (RFC 8555, 8.1).
     pub thumbprint: Option<String>,
-    /// One for each wildcard of the cluster.
+    /// One DNS-01 challenge zone for each wildcard of the cluster.
     pub zones: Vec<ChallengeZone>,
 }
 
 /// The zone `_acme-challenge.DOMAIN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChallengeZone {
-    /// In lower case, without a final dot.
+    /// The domain, in lower case and without a trailing dot.
     pub domain: String,
-    /// The value of the pending order, and the one that a proxy of Plane has set.
+    /// The TXT values to serve: that of the pending order, and any set by a Plane proxy.
     pub txt: Vec<String>,
 }
 
-/// The certificates of a name, each as key and chain in PEM. Without any, the name is removed.
+/// The certificates of a name, each as key and chain in PEM. If both are absent, the name is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedCertificates {
     /// A host name or a wildcard, in lower case.
     pub name: String,
-    /// Installed by an operator. It takes precedence until it expires.
+    /// The certificate installed by an operator. It takes precedence until it expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own: Option<SecretText>,
-    /// Ordered by the cluster.
+    /// The certificate ordered by the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issued: Option<SecretText>,
 }
 
-/// What a proxy serves besides the cluster's certificates, and what it fails to serve.
+/// A proxy's report of its own certificate file and of any TLS problems.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CertificateReport {
     /// The certificate of `--tls-cert`.
     pub file: Option<FileCertificate>,
-    /// In human-readable form: a port that cannot be opened, or a certificate that cannot be used.
+    /// Human-readable problems, such as a port that cannot be opened or an unusable certificate.
     pub problems: Vec<String>,
 }
 
-/// See [`CertificateReport::file`].
+/// Describes the certificate in a proxy's `--tls-cert` file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCertificate {
-    /// The DNS names that it is valid for.
+    /// The DNS names that the certificate covers.
     pub names: Vec<String>,
-    /// Its expiry, in milliseconds since 1970.
+    /// When the certificate expires, in milliseconds since 1970.
     pub not_after_ms: u64,
     /// The SHA-256 of the leaf, hexadecimal.
     pub fingerprint: String,
-    /// Whether another CA than the cluster's own has issued it.
+    /// Whether the certificate was issued by a CA other than the cluster's own.
     pub replaced: bool,
 }

@@ -15,11 +15,11 @@ use utoipa::ToSchema;
 pub const CODE_DIR: &str = "/run/holdfast-code";
 /// The route of the objects of a template's code.
 pub const CODE_OBJECT_PATH: &str = "/ctrl/templates/{name}/code/object";
-/// The most of an object in one [`CodeJob`] or [`CodeReply`], in bytes.
+/// Maximum bytes of an object in one [`CodeJob`] or [`CodeReply`].
 pub const PIECE_BYTES_MAX: usize = 512 << 10;
 /// Largest object of an upload, in bytes. A pack has 4 MiB, and a manifest at most twice that.
 pub const CODE_OBJECT_BYTES_MAX: usize = 9 << 20;
-/// Most objects in one [`CodeReply::Listing`].
+/// Maximum number of objects in one [`CodeReply::Listing`].
 pub const LISTED_OBJECTS_MAX: usize = 4096;
 /// How long a drone waits for a download before it responds with [`CodeReply::Fetching`].
 pub const FETCH_WAIT: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ pub(crate) fn read_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SaveI
     }
 }
 
-/// The response to POST `/ctrl/templates/{name}/code/upload`. Nothing has to be renewed or released.
+/// The response to POST `/ctrl/templates/{name}/code/upload`. An upload holds no lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CodeUpload {
     /// The id for the new save. Its last number is the controller's time, in milliseconds since 1970.
@@ -50,53 +50,54 @@ pub struct CodeUpload {
 /// POST `/ctrl/templates/{name}/code/commit`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CodeCommit {
-    /// The save that was written, of the kind `import`.
+    /// The uploaded save, of kind `import`.
     pub save: Save,
 }
 
-/// The response to POST `/ctrl/templates/{name}/code/fetch`: the drones that could start the template.
+/// The response to POST `/ctrl/templates/{name}/code/fetch`: the download status of each drone that could
+/// start the template.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CodeFetch {
-    /// Those that have the code.
+    /// The drones that have the code.
     pub ready: Vec<String>,
-    /// Those that are still downloading it, with the bytes that each has so far.
+    /// The drones that are still downloading the code, with the bytes received so far.
     pub pending: BTreeMap<String, u64>,
-    /// Why the others do not have it. The next request tries them again.
+    /// The drones whose download failed, with the error. The next request retries them.
     pub failed: BTreeMap<String, String>,
 }
 
-/// What a controller asks of a drone whose condition has `mounts_code`. It travels in [`crate::bulk`].
+/// A controller's request to a drone that announces `mounts_code`. It is encoded with [`crate::bulk`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CodeJob {
-    /// Download this version, unless that is done or in progress. The download outlasts the job.
+    /// Downloads this version, unless it is cached or in progress. The download continues after the reply.
     Fetch(Code),
-    /// Read a part of an object of a template's code.
+    /// Reads a byte range of one of a template's code objects.
     Get {
         /// The template's name.
         template: String,
         /// The object's name.
         object: String,
-        /// The first byte. It may be beyond the object's end.
+        /// The offset of the first byte, which may be beyond the object's end.
         start: u64,
-        /// At most [`PIECE_BYTES_MAX`]. With 0, only the size is read.
+        /// The number of bytes, at most [`PIECE_BYTES_MAX`]. With 0, only the size is read.
         len: u64,
     },
-    /// Take a piece of an object, and write the object to the store once it is complete.
+    /// Accepts a piece of an object, and writes the object to the store once it is complete.
     Put(ObjectPiece),
-    /// List the first [`LISTED_OBJECTS_MAX`] objects of a template's code whose names follow `after`.
+    /// Lists up to [`LISTED_OBJECTS_MAX`] of a template's code objects whose names sort after `after`.
     List {
         /// The template's name.
         template: String,
-        /// Empty for the first page.
+        /// The last name of the previous page; empty for the first page.
         after: String,
     },
 }
 
-/// The pieces of a transfer come in order, each after the reply to the previous one. A transfer may be
-/// abandoned at any point.
+/// One piece of an object upload. Pieces are sent in order, each after the reply to the previous one. A
+/// transfer may be abandoned at any point.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ObjectPiece {
-    /// Random, and the same for all pieces of one attempt to write an object.
+    /// A random id shared by all pieces of one upload attempt.
     pub transfer: u64,
     /// The template's name.
     pub template: String,
@@ -106,7 +107,7 @@ pub struct ObjectPiece {
     pub size: u64,
     /// The position of `data` in the object.
     pub offset: u64,
-    /// At most [`PIECE_BYTES_MAX`].
+    /// The piece's bytes, at most [`PIECE_BYTES_MAX`].
     #[serde(with = "base64")]
     pub data: Vec<u8>,
 }
@@ -114,22 +115,22 @@ pub struct ObjectPiece {
 /// The result of a [`CodeJob`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CodeReply {
-    /// The drone has the version, or has taken the piece. After the last piece the object is durable.
+    /// The drone has the version, or has accepted the piece. After the last piece the object is durable.
     Done {},
     /// The download is still in progress after [`FETCH_WAIT`].
     Fetching {
-        /// Grows while the download makes progress.
+        /// The bytes downloaded so far.
         bytes: u64,
     },
-    /// As much of the requested part as the object has. A missing object is [`FilesFailure::NotFound`].
+    /// The requested range, truncated at the object's end. A missing object is [`FilesFailure::NotFound`].
     Object {
         /// The size of the whole object.
         size: u64,
-        /// The part.
+        /// The bytes of the range.
         #[serde(with = "base64")]
         data: Vec<u8>,
     },
-    /// The sizes of objects by their names.
+    /// Object sizes by name.
     Listing(BTreeMap<String, u64>),
 }
 

@@ -1,25 +1,26 @@
 //! Which controllers a program talks to, and which access token each of them gets.
 //!
-//! A program is given some controllers. Their answers name others: the leader, and the members. Such an answer could be false,
-//! so these are the rules:
+//! A program is configured with some controller URLs, and learns the leader's and members' URLs from
+//! responses. A response could be forged, so these rules apply:
 //!
-//! 1. A token is sent to the URL that it was given with.
-//! 2. A URL that a controller names gets the token with which *that* controller was asked. The one that answered has the
-//!    token already, so a false answer can steal nothing: not that token, and not those of other URLs. With `https` only the
-//!    holder of the controller's certificate can answer. With `http` everyone on the way can read the token and change the
-//!    answer; use it only on networks that you trust.
-//! 3. `https` never leads to `http`: a controller that advertises the wrong URL would have the token, and all that follows,
-//!    sent in clear.
-//! 4. A URL that must not get a token, while others need one, is not used at all.
-//! 5. An `http` URL that responds with [`TLS_ONLY_HEADER`] names the same host and port with `https`. It stays in use itself, so
-//!    a false answer cannot cut a program off, and an operator can turn TLS off again.
+//! 1. A configured token is sent to the URL that it was configured with.
+//! 2. A learned URL inherits the token of the controller that named it. That controller has the token
+//!    already, so a forged response cannot steal any token. With `https` only the holder of the controller's
+//!    certificate can respond. With `http` anyone on the path can read the token and alter the response, so
+//!    use it only on trusted networks.
+//! 3. An `https` controller cannot redirect to `http`. A wrongly advertised URL would otherwise expose the
+//!    token and all later traffic.
+//! 4. If tokens are in use, a learned URL that may not inherit one is not used at all.
+//! 5. If an `http` URL responds with [`TLS_ONLY_HEADER`], the same host and port are added with `https`. The
+//!    `http` URL stays in use, so a forged response cannot cut a program off, and an operator can turn TLS
+//!    off again.
 
 use crate::{AccessToken, ControllerUrl};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Response header by which a controller with TLS refuses a request that came without it.
+/// Response header with which a TLS-only controller rejects a plaintext request.
 pub const TLS_ONLY_HEADER: &str = "x-holdfast-tls-only";
-/// Most URLs whose token is remembered. A cluster has a few, and their URLs hardly ever change.
+/// Maximum number of URLs whose token is remembered. A cluster has only a few, which rarely change.
 const TOKENS_MAX: usize = 256;
 
 /// The controllers that a program was given, and the access token for each URL.
@@ -30,7 +31,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Those of the controllers that the program was given.
+    /// Collects the URLs and tokens of the configured controllers.
     pub fn new(given: &[ControllerUrl]) -> Self {
         let with_token = |url: &ControllerUrl| Some((url.as_str().to_owned(), url.token()?.clone()));
         Self {
@@ -39,17 +40,17 @@ impl Credentials {
         }
     }
 
-    /// The token for a controller.
+    /// Returns the access token for the controller at `url`.
     pub fn token(&self, url: &str) -> Option<&AccessToken> {
         self.tokens.get(url)
     }
 
-    /// Gives the `new` token to every URL that has the `old` one.
+    /// Replaces the token `old` with `new` for every URL.
     pub fn replace(&mut self, old: &AccessToken, new: &AccessToken) {
         self.tokens.values_mut().filter(|token| *token == old).for_each(|token| token.clone_from(new));
     }
 
-    /// Whether to use the URL `named` by the controller at `from`. If so, it gets the same token.
+    /// Returns whether the URL `named`, learned from `from`, may be used. If so, it inherits `from`'s token.
     pub fn follow(&mut self, from: &str, named: &str) -> bool {
         if self.tokens.contains_key(named) {
             return true;
@@ -65,11 +66,11 @@ impl Credentials {
         self.given.contains(named) || (self.tokens.is_empty() && !is_downgrade)
     }
 
-    /// The `https` URL, with the same token, for a `url` that has responded with [`TLS_ONLY_HEADER`].
+    /// Returns the `https` form of a `url` that sent [`TLS_ONLY_HEADER`], and gives it the same token.
     pub fn upgrade(&mut self, url: &str) -> Option<String> {
         let rest = url.strip_prefix("http://")?;
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        // The default port differs between the schemes. An IPv6 address without a port ends with a bracket.
+        // Make port 80 explicit, since `https` has another default. An IPv6 host without a port ends in `]`.
         let port = if authority.contains(':') && !authority.ends_with(']') { "" } else { ":80" };
         let secure = format!("https://{authority}{port}{path}");
         self.follow(url, &secure).then_some(secure)

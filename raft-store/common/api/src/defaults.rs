@@ -1,8 +1,8 @@
 //! The settings whose default in a request differs from what their absence means in stored data.
 //!
-//! A request gets the safe value of each, whereas a template that 0.7 has stored without one has the unsafe value.
-//! So controllers store and show every template with these settings written out, and one that is read back and
-//! stored again behaves as it did.
+//! A request defaults to the safe value, but in a template stored by 0.7 an absent setting means the unsafe
+//! value. Controllers therefore store and show these settings explicitly, so a template behaves the same
+//! after it is read back and stored again.
 
 use crate::http::{RunOptions, SpawnConfig};
 use holdfast_types::files::CACHE_PATTERN;
@@ -13,23 +13,23 @@ pub const PROBE: &str = "probe_as_visitor";
 const SAVE: &str = "files.save";
 const HOME: &str = "files.home";
 
-/// Whether the key's directory is `HOME` by default. An image may have programs and settings in its own.
+/// Returns whether the key's directory is `HOME` by default. An image may need its own home directory.
 fn is_home_by_default(executable: &Value) -> bool {
     executable.get("command").is_some() && executable["env"].get("HOME").is_none()
 }
 
-/// Sets `files.home` if the request has left it open. With the default, the saves also leave out `~/.cache`.
+/// Fills in the default for `files.home`. If that is true, also excludes `~/.cache` from saves.
 pub fn choose_home(config: &mut SpawnConfig) {
     let Some(files) = config.files.as_mut().filter(|files| files.home.is_none()) else { return };
     let is_home = is_home_by_default(&config.executable);
     files.home = Some(is_home);
     if is_home && !files.exclude.iter().any(|pattern| pattern == CACHE_PATTERN) {
-        // First, so that a pattern of the request can take it back.
+        // Insert the exclusion first, so that the request's own patterns can override it.
         files.exclude.insert(0, CACHE_PATTERN.to_owned());
     }
 }
 
-/// Returns the names of the settings that `template` leaves out, and whose value makes a difference to it.
+/// Returns the settings that `template` omits although they affect its behaviour.
 pub fn unset(template: &Value) -> Vec<&'static str> {
     let has_http_probes =
         !matches!(template["ready"].as_str(), Some("tcp" | "none")) || !template["live"].is_null();
@@ -43,7 +43,7 @@ pub fn unset(template: &Value) -> Vec<&'static str> {
     settings.into_iter().filter_map(|(name, is_unset)| is_unset.then_some(name)).collect()
 }
 
-/// Writes the [`unset`] settings into `template`, with their values in the `options` that it was read into.
+/// Makes the [`unset`] settings explicit in `template`, taking their values from its parsed `options`.
 pub fn write_out(template: &mut Value, options: &RunOptions) {
     for name in unset(template) {
         if name == PROBE {

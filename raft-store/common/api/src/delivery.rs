@@ -1,30 +1,31 @@
-//! What proxies fail to deliver, and whether they can connect to the drones.
+//! Reports of requests that proxies failed to deliver, and of connectivity from proxies to drones.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
 
-/// Most failures of one [`DeliveryStep`] in a proxy's report.
+/// Maximum number of failures per [`DeliveryStep`] in a proxy's report.
 pub const FAILURES_PER_STEP_MAX: usize = 64;
-/// What a proxy sends to a drone's test port, and gets back. It fills several packets, to find a wrong MTU.
+/// Bytes that a proxy echoes off a drone's test port. They span several packets, to detect a wrong MTU.
 pub const TEST_PORT_BYTES: usize = 16 * 1024;
 
-/// What a proxy needs to deliver a request, in this order.
+/// The steps by which a proxy delivers a request, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliveryStep {
-    /// A ready backend for a key's host.
+    /// Finding a ready backend for a key's host name.
     Route,
-    /// A connection to the backend.
+    /// Connecting to the backend.
     Connection,
-    /// The head of a response, with any status.
+    /// Receiving the response head, with any status.
     Response,
 }
 
-/// The failures at one step since the last success: of a host's routes, a backend's connections or a key's responses.
+/// Consecutive failures at one step. They are tracked per host for routes, per backend for connections and
+/// per key for responses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryFailure {
-    /// What the proxy did not get.
+    /// The step that failed.
     pub step: DeliveryStep,
     /// The last backend's id or, for a route, the last [`crate::key_url::Question`], which may hold a token.
     pub target: String,
@@ -43,11 +44,11 @@ pub struct DeliveryFailure {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ProxyPaths {
-    /// How many pairs of a proxy and a drone work.
+    /// The number of proxy-drone pairs that can connect.
     pub working: u64,
-    /// The pairs that do not work, at most 1,024 for the proxies of one controller.
+    /// The pairs that cannot connect, at most 1,024 for the proxies of one controller.
     pub blocked: Vec<BlockedPath>,
-    /// The drones, proxies and controllers that were left out, each with the reason.
+    /// The drones, proxies and controllers that were not checked, each with the reason.
     pub unchecked: Vec<String>,
 }
 
@@ -55,7 +56,7 @@ pub struct ProxyPaths {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BlockedPath {
-    /// The cluster of both.
+    /// The cluster of the drone and the proxy.
     pub cluster: String,
     /// The drone's name.
     pub drone: String,

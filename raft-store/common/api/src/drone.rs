@@ -1,4 +1,5 @@
-//! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
+//! Messages on the drone socket: JSON text frames, first the handshake and then externally tagged messages.
+//! "Extension" marks a field or message that Plane's protocol lacks.
 
 use crate::alarms::{AlarmQuery, AlarmReply};
 use crate::code::{CodeJob, CodeResult};
@@ -25,16 +26,16 @@ pub const CLOSE_DECLARED_LOST: u16 = 4410;
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
 /// Close code of a controller that is shutting down or cannot reach a leader. The drone tries another.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
-/// Most states in [`BackendReport::earlier`]: `loading`, `starting` and `waiting`.
+/// Maximum number of states in [`BackendReport::earlier`]: `loading`, `starting` and `waiting`.
 pub const EARLIER_STATES_MAX: usize = 3;
-/// Where a backend listens in its container.
+/// The port on which a backend listens inside its container.
 pub const CONTAINER_PORT: u16 = 8080;
 /// The label of a drone with a `--mount-base`. Drones that share the storage have the same value.
 pub const MOUNT_BASE_LABEL: &str = "holdfast.mount-base";
-/// Begins the value of [`MOUNT_BASE_LABEL`] if the drone could not identify the storage. The reason follows.
+/// Prefix of the [`MOUNT_BASE_LABEL`] value if the drone could not identify the storage. The reason follows.
 pub const MOUNT_BASE_UNKNOWN: &str = "unknown: ";
 
-/// `{version, git_hash}`.
+/// The version of a program, as sent in its handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionInfo {
     /// Crate version.
@@ -44,7 +45,7 @@ pub struct VersionInfo {
 }
 
 impl VersionInfo {
-    /// This build's.
+    /// Returns the version of this build.
     pub fn current() -> Self {
         let Build { version, commit } = Build::current();
         Self { version: version.to_owned(), git_hash: commit.to_owned() }
@@ -58,38 +59,39 @@ pub struct DroneHandshake {
     pub version: VersionInfo,
     /// The drone's name.
     pub name: String,
-    /// Ours: random, one for each start of the drone's process. A Plane drone has none.
+    /// Extension: a random id for this run of the drone's process. A Plane drone has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Ours: random, one for each data directory, valid on one machine only. A handshake that gives only one of
-    /// `incarnation` and `data_id` is refused.
+    /// Extension: a random id of the data directory, valid on one machine only. A handshake must give both
+    /// `incarnation` and `data_id`, or neither.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
-    /// Ours.
+    /// Extension: the drone's labels and capacity.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Ours: the drone takes keys with timelines of their own ([`crate::http::RunOptions::lease`]).
+    /// Extension: the drone supports per-key lease timelines ([`crate::http::RunOptions::lease`]).
     #[serde(default)]
     pub own_leases: bool,
-    /// Ours: the digest of the drone's backends, if it can resume without a list. Needs `own_leases`.
+    /// Extension: the digest of the drone's backends, to resume without listing them. Needs `own_leases`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backends_digest: Option<BackendsDigest>,
-    /// Ours: the drone joins messages that come in parts.
+    /// Extension: the drone can reassemble messages that are split into parts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub parts: bool,
-    /// Ours: the results of the drone's own checks. [`MessageFromDrone::Condition`] brings later ones.
+    /// Extension: the drone's self-check results. Updates follow in [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<DroneCondition>,
-    /// Ours: the drone knows [`MessageToDrone::Exec`].
+    /// Extension: the drone supports [`MessageToDrone::Exec`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec: bool,
-    /// Ours: the drone knows a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
+    /// Extension: the drone supports a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec_options: bool,
-    /// Ours: the drone knows [`MessageToDrone::ProbeControllers`] and [`MessageToDrone::OpenTestPort`].
+    /// Extension: the drone supports [`MessageToDrone::ProbeControllers`] and
+    /// [`MessageToDrone::OpenTestPort`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
-    /// Ours: the drone asks for [`MessageToDrone::ClusterAddresses`].
+    /// Extension: the drone subscribes to [`MessageToDrone::ClusterAddresses`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
@@ -101,95 +103,97 @@ pub struct ControllerHandshake {
     pub version: VersionInfo,
     /// The controller's name.
     pub name: String,
-    /// Ours: a drone ends the backends of another cluster id.
+    /// Extension: the cluster's id. The drone terminates backends that belong to another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Ours: the timeline that the cluster was formed with.
+    /// Extension: the default lease timeline, fixed when the cluster was formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// Ours: the longest ttl of any key, in milliseconds. If absent, the expiry of `lease`.
+    /// Extension: the longest ttl of any key, in milliseconds. Defaults to the expiry of `lease`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
-    /// Ours: the drone continues where its last session ended, and sends no list.
+    /// Extension: the drone's last session is resumed, so the drone need not list its backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumed: bool,
-    /// Ours: the controller joins messages that come in parts from a drone that has announced `parts` too.
+    /// Extension: the controller reassembles split messages, if the drone also announced `parts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub parts: bool,
-    /// Ours: the controller knows [`MessageFromDrone::Condition`].
+    /// Extension: the controller supports [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
-    /// Ours: the controller supports file messages. A drone announces that by `files` in its condition.
+    /// Extension: the controller supports file messages. A drone announces them by `files` in its condition.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
-    /// Ours: the controller knows [`FilesQuery::Commit`].
+    /// Extension: the controller supports [`FilesQuery::Commit`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_saves: bool,
-    /// Ours: the controller knows [`MessageFromDrone::BackendReport`].
+    /// Extension: the controller supports [`MessageFromDrone::BackendReport`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reports: bool,
-    /// Ours: the controller knows [`MessageFromDrone::AlarmQuery`].
+    /// Extension: the controller supports [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,
-    /// Ours: the controller knows [`crate::proxy::MessageFromProxy::InUse`] and [`crate::key_url::Verb::Find`].
+    /// Extension: the controller supports [`crate::proxy::MessageFromProxy::InUse`] and
+    /// [`crate::key_url::Verb::Find`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
-    /// Ours: the controller knows [`crate::proxy::MessageFromProxy::Undelivered`].
+    /// Extension: the controller supports [`crate::proxy::MessageFromProxy::Undelivered`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undelivered: bool,
-    /// Ours: a proxy that has asked gets [`crate::proxy::MessageToProxy::Certificates`].
+    /// Extension: the controller sends [`crate::proxy::MessageToProxy::Certificates`] on request.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
-    /// Ours: a drone that has asked gets [`MessageToDrone::ClusterAddresses`] before any action.
+    /// Extension: the controller sends [`MessageToDrone::ClusterAddresses`] on request, before any action.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub addresses: bool,
 }
 
-/// From the drone.
+/// A message from a drone to a controller.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum MessageFromDrone {
-    /// Gives the drone's clock; acquisitions start from it.
+    /// Reports the drone's clock, from which the deadlines of new leases are computed.
     Heartbeat(Heartbeat),
     /// Renews one key (Plane's form).
     RenewKey(RenewKeyRequest),
-    /// Ours: renews many.
+    /// Extension: renews several keys at once.
     RenewKeys(RenewKeysRequest),
     /// A backend's new state; repeated until [`MessageToDrone::AckEvent`].
     BackendEvent(BackendEvent),
-    /// Ours: the same, with the early states of a start that the drone has held back.
+    /// Extension: a backend's new state, together with earlier startup states that the drone held back.
     BackendReport(BackendReport),
-    /// The action is durable at the drone or carried out. (A Plane drone acknowledges what it received.)
+    /// The drone has persisted or executed the action. A Plane drone acknowledges on receipt.
     AckAction {
         /// Id of the [`ActionMessage`].
         action_id: String,
     },
-    /// What a backend uses, as [`crate::http::BackendMetrics`]; only the last is kept, by the controller with the session.
+    /// A backend's [`crate::http::BackendMetrics`]. The session's controller keeps only the latest.
     BackendMetrics(Value),
-    /// Ours: this drone is shutting down and takes no new backends; its successor under the same name does. Repeated
-    /// until [`MessageToDrone::AckDraining`]. It has no fields, and later ones may be added.
+    /// Extension: this drone is shutting down and takes no new backends, though its successor under the same
+    /// name will. Repeated until [`MessageToDrone::AckDraining`].
     Draining {},
-    /// Ours: which backends have open connections, and for how long the others have had none; repeated until
-    /// [`MessageToDrone::AckActivity`]. A session that is not resumed begins with all backends.
+    /// Extension: reports which backends have open connections, and how long the others have been idle.
+    /// Repeated until [`MessageToDrone::AckActivity`]. A session that is not resumed first reports all
+    /// backends.
     BackendActivity(BackendActivity),
-    /// Ours: a page of the list of all backends of which the drone's disk has anything.
+    /// Extension: one page of the list of all backends recorded on the drone's disk.
     Backends(BackendsPage),
-    /// Ours: the answers to [`MessageToDrone::ReadLogs`].
+    /// Extension: log lines in response to [`MessageToDrone::ReadLogs`].
     Logs(LogLines),
-    /// Ours: the results of the drone's own checks have changed since it last sent them. Not acknowledged.
+    /// Extension: the drone's self-check results have changed. Not acknowledged.
     Condition(DroneCondition),
-    /// Ours: answered by [`MessageToDrone::FilesReply`].
+    /// Extension: a query about a key's files, answered by [`MessageToDrone::FilesReply`].
     FilesQuery(Numbered<FilesQuery>),
-    /// Ours: the answer to [`MessageToDrone::FilesJob`].
+    /// Extension: the response to [`MessageToDrone::FilesJob`].
     FilesJobDone(Numbered<JobResult>),
-    /// Ours: answered by [`MessageToDrone::AlarmReply`].
+    /// Extension: a backend's alarm request, answered by [`MessageToDrone::AlarmReply`].
     AlarmQuery(Numbered<AlarmQuery>),
-    /// Ours: the answer to [`MessageToDrone::Exec`].
+    /// Extension: the response to [`MessageToDrone::Exec`].
     ExecReply(Numbered<ExecResult>),
-    /// Ours: the response to [`MessageToDrone::ProbeControllers`], and to any earlier one.
+    /// Extension: the response to [`MessageToDrone::ProbeControllers`], which also covers earlier probes.
     Reach(Numbered<Vec<UrlProbe>>),
-    /// Ours: the response to [`MessageToDrone::OpenTestPort`].
+    /// Extension: the response to [`MessageToDrone::OpenTestPort`].
     TestPort(Numbered<Result<SocketAddr, String>>),
-    /// Ours: the response to [`MessageToDrone::CodeJob`].
+    /// Extension: the response to [`MessageToDrone::CodeJob`].
     CodeJobDone(Numbered<CodeResult>),
 }
 
@@ -207,7 +211,7 @@ pub struct RenewKeyRequest {
     pub backend: String,
     /// The drone's clock, in milliseconds.
     pub local_time: i64,
-    /// Ours: the fencing token.
+    /// Extension: the fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
 }
@@ -217,7 +221,7 @@ pub struct RenewKeyRequest {
 pub struct RenewKeysRequest {
     /// The drone's clock, in milliseconds.
     pub local_time: i64,
-    /// At most [`crate::limits::RENEW_KEYS_MAX`].
+    /// The keys to renew, at most [`crate::limits::RENEW_KEYS_MAX`].
     pub keys: Vec<RenewItem>,
 }
 
@@ -233,39 +237,40 @@ pub struct RenewItem {
 /// See [`MessageFromDrone::BackendEvent`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackendEvent {
-    /// The drone's number for this event; only for the acknowledgement.
+    /// The drone's number for this event, used only to acknowledge it.
     pub event_id: i64,
-    /// The backend.
+    /// The backend's id.
     pub backend_id: String,
-    /// Its state.
+    /// The backend's new state.
     pub state: BackendState,
     /// The drone's clock, in milliseconds.
     pub timestamp: i64,
-    /// Ours: the fencing token.
+    /// Extension: the fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
 }
 
-/// See [`MessageFromDrone::BackendReport`]. All its states are recorded together, and get one [`MessageToDrone::AckEvent`].
+/// Several states of one backend, which are recorded together and get one [`MessageToDrone::AckEvent`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackendReport {
     /// The latest state.
     pub event: BackendEvent,
-    /// The states before it, oldest first: at most [`EARLIER_STATES_MAX`], all below `ready`.
+    /// The preceding states, oldest first: at most [`EARLIER_STATES_MAX`], all before `ready`.
     #[serde(default)]
     pub earlier: Vec<BackendState>,
-    /// For how long the drone has held back the oldest state, in milliseconds. Unless it is 0, the controller adds no delay.
+    /// How long the drone held back the oldest state, in milliseconds. If nonzero, the controller adds no
+    /// delay of its own.
     #[serde(default)]
     pub held_ms: u64,
 }
 
 impl BackendReport {
-    /// All its states, oldest first.
+    /// Returns all reported states, oldest first.
     pub fn states(&self) -> impl Iterator<Item = &BackendState> {
         self.earlier.iter().chain([&self.event.state])
     }
 
-    /// The number of its states.
+    /// Returns the number of reported states.
     pub fn state_count(&self) -> usize {
         self.earlier.len() + 1
     }
@@ -277,14 +282,14 @@ impl From<BackendEvent> for BackendReport {
     }
 }
 
-/// See [`MessageFromDrone::Backends`]. A drone that gives a `data_id` sends its list once in each session that is not
-/// resumed, right after the controller's handshake, one page at a time: it sends the next page when [`MessageToDrone::AckBackends`]
-/// acknowledges the one before. A drone that has nothing sends one empty page with `last`. The list takes effect with
-/// the last page, and only for the session that sent it; the acknowledgement of the last page says that it took effect.
-/// Until then the drone gets no action and no new backend; its renewals and reports are handled meanwhile.
+/// One page of a drone's list of backends. A drone with a `data_id` sends the list right after the handshake
+/// of each session that is not resumed, and waits for [`MessageToDrone::AckBackends`] after each page. An
+/// empty list is one empty page with `last`. The list takes effect with the last page, and only for that
+/// session. Until then the drone gets no actions or new backends, but its renewals and reports are handled.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackendsPage {
-    /// At most [`crate::limits::BACKENDS_PER_PAGE_MAX`]; at most [`crate::limits::BACKENDS_LISTED_MAX`] in all pages.
+    /// At most [`crate::limits::BACKENDS_PER_PAGE_MAX`] backends, and [`crate::limits::BACKENDS_LISTED_MAX`]
+    /// in all pages together.
     pub backends: Vec<ListedBackend>,
     /// Whether this page ends the list.
     pub last: bool,
@@ -293,10 +298,10 @@ pub struct BackendsPage {
 /// See [`MessageFromDrone::BackendActivity`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackendActivity {
-    /// The drone's number for this message: for the acknowledgement, and for the order. It grows for as long as the
-    /// drone's process lives, over all its sessions; the controllers ignore what is older than what they know.
+    /// The message's sequence number, which the acknowledgement repeats. It increases across all sessions of
+    /// one drone process, and the controllers ignore older messages.
     pub activity_id: i64,
-    /// At most [`crate::limits::ACTIVITIES_MAX`].
+    /// The activity of at most [`crate::limits::ACTIVITIES_MAX`] backends.
     pub backends: Vec<ActivityItem>,
 }
 
@@ -308,9 +313,9 @@ pub struct ActivityItem {
     /// The fencing token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// Open TCP connections to it.
+    /// The number of open TCP connections to the backend.
     pub connections: u64,
-    /// For how long there has been none, in milliseconds when this was sent; means nothing while there are some.
+    /// Milliseconds for which the backend has had no connection. Meaningless if `connections` is nonzero.
     #[serde(default)]
     pub idle_ms: u64,
 }
@@ -318,26 +323,26 @@ pub struct ActivityItem {
 /// See [`MessageToDrone::ReadLogs`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLogs {
-    /// The controller's number for this request. A later one of the same number takes its place.
+    /// The controller's id for this request. A later request with the same id replaces it.
     pub id: u64,
     /// The backend.
     pub backend: String,
-    /// How many of the last lines are sent first.
+    /// The number of most recent lines to send first.
     pub tail: usize,
-    /// Send what comes later too, until the backend has ended.
+    /// Whether to keep streaming new lines until the backend terminates.
     pub follow: bool,
-    /// What to read instead. `backend` is then empty.
+    /// Another source to read instead of a backend's output. `backend` is then empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Box<TextSource>>,
 }
 
 impl ReadLogs {
-    /// Ends a request: there is nothing to send.
+    /// Creates the message that cancels request `id`.
     pub fn end(id: u64) -> Self {
         Self { id, backend: String::new(), tail: 0, follow: false, source: None }
     }
 
-    /// Whether it only ends an earlier request.
+    /// Returns whether this message only cancels an earlier request.
     pub fn is_end(&self) -> bool {
         self.tail == 0 && !self.follow && self.source.is_none()
     }
@@ -346,21 +351,21 @@ impl ReadLogs {
 /// See [`MessageFromDrone::Logs`]. The first message comes at once, even if there are no lines yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLines {
-    /// That of the request.
+    /// The id of the [`ReadLogs`] request.
     pub id: u64,
-    /// Lines without their ends.
+    /// The log lines, without line terminators.
     pub lines: Vec<String>,
-    /// No more follow.
+    /// Whether this is the last message for the request.
     pub last: bool,
-    /// Why the output could not be read, or not to its end.
+    /// The error, if the output could not be read completely.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 
-/// To the drone.
+/// A message from a controller to a drone.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum MessageToDrone {
-    /// Something to do; repeated until acknowledged.
+    /// Tells the drone to start or terminate a backend; repeated until acknowledged.
     Action(ActionMessage),
     /// The event is recorded durably.
     AckEvent {
@@ -371,50 +376,49 @@ pub enum MessageToDrone {
     RenewKeyResponse(RenewKeyResponse),
     /// Answer to [`MessageFromDrone::RenewKeys`].
     RenewKeysResponse(RenewKeysResponse),
-    /// Ours: the controllers have recorded durably that the drone is shutting down.
+    /// Extension: the controllers have durably recorded that the drone is shutting down.
     AckDraining {},
-    /// Ours: the activity is recorded durably, or none of its backends has an idle limit.
+    /// Extension: the activity is durably recorded, or none of its backends has an idle limit.
     AckActivity {
         /// Number of the [`BackendActivity`].
         activity_id: i64,
-        /// Idle backends that have a limit. After `in_ms` the drone looks again at each, and reports it in a new
-        /// message if it is still idle. Only such a message ends a backend as idle.
+        /// Idle backends with an idle limit. The drone rechecks each after `in_ms` and reports it again if it
+        /// is still idle. Only such a report can terminate a backend as idle.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         again: Vec<AskAgain>,
     },
-    /// Ours: the controller wants the next page of the list of backends or, after the last page, the list has taken
-    /// effect.
+    /// Extension: requests the next page of backends or, after the last, confirms that the list took effect.
     AckBackends {},
-    /// Ours: the controller wants a backend's output.
+    /// Extension: requests a backend's output.
     ReadLogs(ReadLogs),
-    /// Ours: the ports of the drone's address to which proxies may still route. A drone asks by giving its `ip` in the URL of its
-    /// socket, and gets this before any action of that session.
+    /// Extension: the ports at the drone's address to which proxies may still route. Sent before any action
+    /// if the drone gave its `ip` in the socket URL.
     RoutedPorts(RoutedPorts),
-    /// Ours: the answer to [`MessageFromDrone::FilesQuery`].
+    /// Extension: the response to [`MessageFromDrone::FilesQuery`].
     FilesReply(Numbered<Result<FilesReply, FilesFailure>>),
-    /// Ours: answered by [`MessageFromDrone::FilesJobDone`].
+    /// Extension: a job on a key's files, answered by [`MessageFromDrone::FilesJobDone`].
     FilesJob(Numbered<FilesJob>),
-    /// Ours: the answer to [`MessageFromDrone::AlarmQuery`].
+    /// Extension: the response to [`MessageFromDrone::AlarmQuery`].
     AlarmReply(Numbered<AlarmReply>),
-    /// Ours: answered by [`MessageFromDrone::ExecReply`].
+    /// Extension: a request about a command in a backend, answered by [`MessageFromDrone::ExecReply`].
     Exec(Numbered<ExecQuery>),
-    /// Ours: asks to try every known controller, and to respond with [`MessageFromDrone::Reach`].
+    /// Extension: asks the drone to probe every known controller and reply with [`MessageFromDrone::Reach`].
     ProbeControllers {
-        /// Grows within a session.
+        /// The probe's number, which increases within a session.
         id: u64,
     },
-    /// Ours: replaces the last such message. It is not acknowledged.
+    /// Extension: replaces the drone's list of cluster addresses. Not acknowledged.
     ClusterAddresses(ClusterAddresses),
-    /// Ours: asks to listen like a backend for a minute, so that proxies can test their path to the drone.
+    /// Extension: asks the drone to listen on a backend port for a minute, so proxies can test connectivity.
     OpenTestPort {
         /// Repeated in [`MessageFromDrone::TestPort`].
         id: u64,
     },
-    /// Ours: the drone responds with [`MessageFromDrone::CodeJobDone`].
+    /// Extension: a job on a template's code, answered by [`MessageFromDrone::CodeJobDone`].
     CodeJob(Numbered<CodeJob>),
 }
 
-/// What a drone must know of the cluster to filter the traffic of isolated backends.
+/// The cluster's addresses, which a drone needs to filter the traffic of isolated backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterAddresses {
@@ -422,16 +426,17 @@ pub struct ClusterAddresses {
     pub machines: BTreeSet<IpAddr>,
     /// The addresses from which proxies may connect to backends.
     pub proxy_sources: BTreeSet<IpAddr>,
-    /// Where proxies serve visitors. Backends may connect there, even to a private address or a machine's.
+    /// The proxies' visitor-facing addresses. Backends may connect to these even if they are private or
+    /// listed in `machines`.
     pub proxy_listeners: BTreeSet<SocketAddr>,
 }
 
 /// See [`MessageToDrone::RoutedPorts`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutedPorts {
-    /// Of backends that have not terminated, or did so within a ttl, on whichever drone; in ascending order.
+    /// The sorted ports of backends, on any drone, that are live or terminated less than a ttl ago.
     pub ports: Vec<u16>,
-    /// How long a proxy may still use a route to one of them if its backend is gone now, in milliseconds.
+    /// How long a proxy may keep routing to one of the ports after its backend is gone, in milliseconds.
     pub routed_ms: u64,
 }
 
@@ -440,14 +445,14 @@ pub struct RoutedPorts {
 pub struct AskAgain {
     /// The backend.
     pub backend: String,
-    /// After how long, in milliseconds.
+    /// The delay until the drone should recheck the backend, in milliseconds.
     pub in_ms: u64,
 }
 
 /// See [`MessageToDrone::Action`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ActionMessage {
-    /// For the acknowledgement.
+    /// The id to repeat in [`MessageFromDrone::AckAction`].
     pub action_id: String,
     /// The backend.
     pub backend_id: String,
@@ -455,28 +460,28 @@ pub struct ActionMessage {
     pub drone_id: i32,
     /// The action.
     pub action: Action,
-    /// Ours: the backend is to end because the [`BackendActivity`] of this number said that it was idle. A drone that
-    /// has seen a connection since acknowledges the action and does not carry it out.
+    /// Extension: the id of the [`BackendActivity`] that caused this idle termination. If the drone has seen
+    /// a connection since, it acknowledges the action without executing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_as_of: Option<i64>,
-    /// Ours: the fencing token of a backend that is to end, if no drone has reported a state of it. A drone that has no
-    /// trace of the backend reports it as terminated, which frees its key.
+    /// Extension: the fencing token of a backend to terminate for which no state was ever reported. A drone
+    /// that has no record of the backend reports it as terminated, which frees its key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_token: Option<u64>,
 }
 
-/// Something that a drone must do.
+/// An instruction to a drone about one backend.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Action {
     /// Start a backend, unless its `soft_terminate_at` has passed.
     Spawn {
-        /// [`crate::http::Executable`].
+        /// The JSON of a [`crate::http::Executable`].
         executable: Value,
-        /// The key it holds.
+        /// The key that the backend holds.
         key: AcquiredKey,
-        /// One token for all connections.
+        /// The connection token shared by all users of the backend, if it has one.
         static_token: Option<String>,
-        /// Ours: the incarnation whose clock the deadlines are of. A drone refuses a spawn for another one.
+        /// Extension: the incarnation whose clock the deadlines use. Any other incarnation refuses the spawn.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         incarnation: Option<String>,
     },
@@ -484,17 +489,17 @@ pub enum Action {
     Terminate {
         /// Whether the backend gets a grace period.
         kind: TerminationKind,
-        /// For the backend's final state.
+        /// The reason to record in the backend's final state.
         reason: TerminationReason,
     },
 }
 
-/// A key as its holder gets it.
+/// A key with its holder's deadlines and fencing token.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AcquiredKey {
     /// The key.
     pub key: KeyConfig,
-    /// In the drone's time.
+    /// The lease's deadlines, on the drone's clock.
     pub deadlines: Deadlines,
     /// Fencing token.
     pub token: u64,
@@ -505,14 +510,14 @@ pub struct AcquiredKey {
 pub struct RenewKeyResponse {
     /// The backend.
     pub backend: String,
-    /// The new deadlines; `null` if it was not renewed.
+    /// The new deadlines; `null` if the key was not renewed.
     pub deadlines: Option<Deadlines>,
 }
 
 /// See [`MessageToDrone::RenewKeysResponse`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RenewKeysResponse {
-    /// One for each key of the request.
+    /// One result for each key of the request.
     pub keys: Vec<RenewedKey>,
 }
 
@@ -524,7 +529,7 @@ pub struct RenewedKey {
     /// The new deadlines, if renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadlines: Option<Deadlines>,
-    /// Why not, otherwise.
+    /// The reason, if the key was not renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RenewRefusal>,
 }
@@ -533,7 +538,7 @@ pub struct RenewedKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RenewRefusal {
-    /// An operator prevents the renewal. The deadlines stand, and the backend ends on them.
+    /// An operator has blocked renewal. The backend runs until its current deadlines.
     RenewalPrevented,
     /// The key no longer belongs to this backend, which must end now.
     NotHolder,

@@ -1,10 +1,10 @@
-//! The answer to a refused request.
+//! Error responses of the HTTP API.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The `code` of a rejection because a key's files are unavailable. [`ApiErrorKind`] gains no variants, so Rust reads it as its
-/// `kind`, [`ApiErrorKind::NoDroneAvailable`].
+/// The `code` of a rejection because a key's files are unavailable. [`ApiErrorKind`] cannot gain variants, so
+/// the Rust client falls back to the `kind`, [`ApiErrorKind::NoDroneAvailable`].
 pub const FILES_UNAVAILABLE: &str = "FilesUnavailable";
 
 /// The machine-readable reason why a request was rejected: `code` in JSON.
@@ -20,10 +20,10 @@ pub enum ApiErrorKind {
     NoDroneAvailable,
     /// 404: no such backend, key, drone or path.
     NotFound,
-    /// 410: the events of keys that follow the index in the request are no longer kept, or were never those of this cluster.
-    /// List the keys, and watch from the index of that listing.
+    /// 410: the key events after the requested index are no longer kept, or the index is from another
+    /// cluster. List the keys, and watch from the index of that listing.
     Gone,
-    /// 400: the message names the field.
+    /// 400: the request is invalid. The message names the field.
     InvalidRequest,
     /// 409: the supplied backend id was used before.
     BackendIdUsed,
@@ -32,32 +32,32 @@ pub enum ApiErrorKind {
     /// 504: the request may or may not have taken effect. A `connect` with a key, or any request with an
     /// `Idempotency-Key`, may simply be sent again.
     OutcomeUnknown,
-    /// 503 with `Retry-After`: the last backends of the key have failed to start, so the next one has to
-    /// wait. The message says how they ended.
+    /// 503 with `Retry-After`: the key's last backends failed to start, so the next start is delayed. The
+    /// message says how they ended.
     BackendFailing,
-    /// 409: the key's expiry has not passed, so it can't be revoked.
+    /// 409: the key has not expired, so it can't be revoked.
     KeyNotExpired,
-    /// 409: the token of a program does not hold the key, or no longer. What relies on the key must end.
+    /// 409: the given fencing token does not hold the key. Any work that relies on the key must stop.
     NotHolder,
     /// 409: the key may not be renewed. It is held until its deadline.
     RenewalPrevented,
-    /// 503: a stated bound is reached; nothing was done.
+    /// 503: a documented limit is reached; nothing was done.
     Overloaded,
-    /// 409: the id or the process belongs to a member already, or to one that was removed.
+    /// 409: the id or the process already belongs to a current or removed member.
     MemberIdUsed,
-    /// 409: the controller that was asked to form a cluster is a member of one.
+    /// 409: the controller that was asked to form a cluster already belongs to one.
     AlreadyInitialised,
-    /// 409 with `Retry-After`: another change of the membership is in flight, or a command's backend is still
+    /// 409 with `Retry-After`: another membership change is in progress, or a command's backend is still
     /// starting; nothing was done.
     ChangeInProgress,
-    /// 409: after that change of the membership the cluster could not continue, or a member that it needs does not
-    /// answer or is bound to something else; nothing was done.
+    /// 409: the membership change would leave the cluster unable to continue, or a member that it needs is
+    /// unreachable or has another identity; nothing was done.
     ChangeUnsafe,
-    /// 401: no one has allowed this request.
+    /// 401: the request has no valid credentials.
     Unauthorized,
-    /// 403: it is allowed to others only.
+    /// 403: the caller lacks permission for this request.
     Forbidden,
-    /// 500: a fault of this controller.
+    /// 500: an internal error of this controller.
     #[serde(other)]
     Other,
 }
@@ -82,7 +82,7 @@ impl ApiErrorKind {
         }
     }
 
-    /// What Plane's clients get as `kind`. They know a closed set of them.
+    /// Maps this kind to the closed set of kinds that Plane's clients recognise.
     fn for_plane(self) -> Self {
         match self {
             Self::KeyHeld
@@ -95,16 +95,16 @@ impl ApiErrorKind {
     }
 }
 
-/// The body of the answer to a refused request: `{id, kind, code, message}`.
+/// The body of an error response: `{id, kind, code, message}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(from = "ErrorJson", into = "ErrorJson")]
 #[error("{message}")]
 pub struct ApiError {
-    /// Random. The controller's log has the same id.
+    /// A random id that also appears in the controller's log.
     pub id: String,
-    /// The reason, for programs. In JSON it is `code`, and `kind` is the nearest one that Plane has.
+    /// The machine-readable reason. In JSON it is `code`, while `kind` has Plane's closest equivalent.
     pub kind: ApiErrorKind,
-    /// The reason, for people.
+    /// The human-readable reason.
     pub message: String,
 }
 
@@ -134,7 +134,7 @@ impl From<ApiError> for ErrorJson {
 
 impl From<ErrorJson> for ApiError {
     fn from(ErrorJson { id, kind, code, message }: ErrorJson) -> Self {
-        // An unknown code is read as `Other`, and the kind may then say more.
+        // An unknown `code` is parsed as `Other`, so fall back to `kind`, which may be more specific.
         let code = code.filter(|code| *code != ApiErrorKind::Other);
         Self { id, kind: code.or(kind).unwrap_or(ApiErrorKind::Other), message }
     }

@@ -12,15 +12,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The route that takes a command's input.
+/// The route that accepts a command's input.
 pub const INPUT_PATH: &str = "/ctrl/b/{backend}/exec/{id}/input";
 /// The exit code of a command that has timed out, as with `timeout` of coreutils.
 pub const TIMED_OUT_CODE: i32 = 124;
-/// Most bytes of a command with its arguments, directory and variables.
+/// Maximum total size of a command's arguments, directory and variables, in bytes.
 pub const COMMAND_BYTES_MAX: usize = 32 * 1024;
-/// How long a request for output waits for some, and one with input for room.
+/// How long a request waits for a command to produce output, or to accept more input.
 pub const POLL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A command about which no request comes for so long is closed.
+/// A command is closed if no request refers to it for this long.
 pub const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) mod base64 {
@@ -41,10 +41,10 @@ pub(crate) mod base64 {
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TerminalSize {
-    /// Its width.
+    /// The number of columns.
     #[schema(maximum = 65_535)]
     pub columns: u16,
-    /// Its height.
+    /// The number of rows.
     #[schema(maximum = 65_535)]
     pub rows: u16,
 }
@@ -61,31 +61,32 @@ pub struct ExecRequest {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The program and its arguments, at most 32768 bytes together with `cwd` and `env`. No shell reads them.
+    /// The program and its arguments, at most 32768 bytes together with `cwd` and `env`. They are not passed
+    /// through a shell.
     #[schema(value_type = Vec<schemas::Argument>, min_items = 1)]
     pub command: Vec<String>,
-    /// Whether input will follow. Otherwise its standard input is empty.
+    /// Whether input will follow. If false, the command's standard input is empty.
     #[serde(default)]
     pub stdin: bool,
-    /// Gives it a terminal of this size, and `TERM=xterm-256color`. All output is then `stdout`.
+    /// Runs the command in a terminal of this size, with `TERM=xterm-256color`. All output is then `stdout`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terminal: Option<TerminalSize>,
-    /// Its working directory. A relative path starts at the backend's.
+    /// The command's working directory. A relative path is resolved against the backend's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
-    /// Variables that are added to the backend's, or replace them.
+    /// Environment variables that extend or override the backend's.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
-    /// After so many milliseconds the drone ends it with its children, and its exit code is 124.
+    /// After this many milliseconds the drone kills the command and its children. The exit code is then 124.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ExecTimeoutMs>)]
     pub timeout_ms: Option<u64>,
 }
 
 impl ExecRequest {
-    /// A command without input, for the key of this name in the default namespace.
+    /// Creates a request to run `command` without input, for the key `name` in the default namespace.
     pub fn new(name: impl Into<String>, command: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self { name: name.into(), command: command.into_iter().map(Into::into).collect(), ..Self::default() }
     }
@@ -99,7 +100,7 @@ impl ExecRequest {
         with_timeout_ms(timeout_ms: u64) = Some(timeout_ms);
     }
 
-    /// The size of the command, its directory and its variables together.
+    /// Returns the total size of the command, its directory and its variables.
     pub fn size_bytes(&self) -> usize {
         let texts = self.command.iter().chain(&self.cwd).chain(self.env.keys()).chain(self.env.values());
         texts.map(|text| text.len() + 1).sum()
@@ -135,24 +136,24 @@ impl ExecRequest {
     }
 }
 
-/// Names a command that was started.
+/// Identifies a started command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecStarted {
-    /// The backend in which it runs.
+    /// The backend in which the command runs.
     pub backend: String,
-    /// Its id, which only its caller knows.
+    /// The command's id, which only its caller knows.
     pub id: String,
 }
 
-/// POST `/ctrl/b/{backend}/exec/{id}/input`. An empty one only shows that the caller is still there.
+/// POST `/ctrl/b/{backend}/exec/{id}/input`. An empty request serves as a keep-alive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecInput {
-    /// The position of `data` in the whole input. What the command has got already is skipped.
+    /// The offset of `data` in the input stream. Bytes that the command already received are skipped.
     pub offset: u64,
-    /// At most 32768 bytes, in base64.
+    /// The input, at most 32768 bytes, in base64.
     #[serde(with = "base64")]
     #[schema(value_type = schemas::Chunk)]
     pub data: Vec<u8>,
@@ -167,11 +168,11 @@ pub struct ExecInput {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecInputTaken {
-    /// How much of the whole input the command has got. Send the rest again.
+    /// The number of input bytes that the command has received in total. Resend any later bytes.
     pub offset: u64,
-    /// The command takes no more input.
+    /// Whether the command has stopped accepting input.
     pub closed: bool,
-    /// Present if the next input may be sent in bulk: how many bytes of `data` suit the link.
+    /// The recommended size of the next `data`, in bytes. Present if input may use the bulk encoding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bulk_bytes: Option<usize>,
 }
@@ -180,33 +181,33 @@ pub struct ExecInputTaken {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecOutput {
-    /// Pass as `after` to get what follows.
+    /// Pass as `after` to get the next output.
     pub sequence: u64,
-    /// In base64.
+    /// The command's standard output, in base64.
     #[serde(with = "base64")]
     #[schema(value_type = schemas::Chunk)]
     pub stdout: Vec<u8>,
-    /// In base64.
+    /// The command's standard error, in base64.
     #[serde(with = "base64")]
     #[schema(value_type = schemas::Chunk)]
     pub stderr: Vec<u8>,
-    /// Present in the last response.
+    /// How the command exited. Present only in the last response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit: Option<ExecExit>,
 }
 
-/// How a command has ended.
+/// How a command exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExecExit {
-    /// As a shell has it: 128 plus the number of a signal, 127 for a program that was not found. Absent if it
-    /// is unknown.
+    /// The exit code, as a shell reports it: 128 plus the signal number after a signal, or 127 if the program
+    /// was not found. Absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<i32>,
-    /// Present if the code is unknown, or the key's files could not be saved afterwards.
+    /// Explains why the exit code is unknown, or why the key's files could not be saved afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Whether it was ended for its `timeout_ms`.
+    /// Whether the command was killed because it exceeded `timeout_ms`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub timed_out: bool,
 }
@@ -218,19 +219,19 @@ pub struct ExecClosed {
     pub updated: bool,
 }
 
-/// What a controller asks of a drone about one command.
+/// A controller's request to a drone about one command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExecQuery {
-    /// The backend in which it runs.
+    /// The backend in which the command runs.
     pub backend: String,
     /// The command's id.
     pub id: String,
-    /// What to do.
+    /// The requested operation.
     pub action: ExecAction,
-    /// Whether the drone may respond in [`crate::bulk`], or offer that for input.
+    /// Whether the drone may use the [`crate::bulk`] encoding for its response, and offer it for input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bulk: bool,
-    /// For the controller that has the drone's session, which does not pass it on.
+    /// The caller, for the controller with the drone's session. It is not forwarded to the drone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<ExecCaller>,
 }
@@ -238,46 +239,47 @@ pub struct ExecQuery {
 /// The access token of a request about a command.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExecCaller {
-    /// Under which the state has the token.
+    /// The digest under which the replicated state stores the token.
     pub digest: String,
-    /// A replica that has applied this log index and lacks the token has seen its revocation.
+    /// A log index at which the token existed. A replica that has applied it and lacks the token knows that
+    /// the token was revoked.
     pub known_at_index: u64,
 }
 
-/// See [`ExecQuery`].
+/// The operation of an [`ExecQuery`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ExecAction {
-    /// Starts it, if the backend is one of that key.
+    /// Starts the command, if the backend belongs to the request's key.
     Start(ExecRequest),
-    /// Passes input on.
+    /// Writes to the command's input.
     Input(ExecInput),
     /// Asks for the output that follows this sequence number.
     Output(u64),
-    /// Ends it with its children if it still runs, and forgets it.
+    /// Terminates the command and its children if they still run, and discards its state.
     Close,
-    /// As `Close`, but spares no process that ignores SIGHUP.
+    /// Like `Close`, but also kills processes that ignore SIGHUP.
     Kill,
 }
 
 /// The drone's response to an [`ExecQuery`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ExecReply {
-    /// To `Start`, `Close` and `Kill`.
+    /// The reply to `Start`, `Close` and `Kill`.
     Done,
-    /// To `Input`.
+    /// The reply to `Input`.
     Input(ExecInputTaken),
-    /// To `Output`.
+    /// The reply to `Output`.
     Output(ExecOutput),
 }
 
-/// Why an [`ExecQuery`] has no reply.
+/// Why an [`ExecQuery`] failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecFailure {
-    /// For `Start`, the backend is not running. Otherwise the command was cut off.
+    /// For `Start`, the backend is not running. For other actions, the command is gone.
     NotFound(String),
-    /// The query may or may not have taken effect. All but `Start` can be repeated.
+    /// The query may or may not have taken effect. Every action except `Start` can be retried.
     Failed(String),
-    /// Nothing was done, and a repetition would fail too.
+    /// Nothing was done, and a retry would fail too.
     Refused(String),
 }
 

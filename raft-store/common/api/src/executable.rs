@@ -1,4 +1,4 @@
-//! What a backend runs: a process, or a container in Plane's form.
+//! The executable of a backend: a process, or a container in Plane's format.
 
 use crate::field_schemas as schemas;
 use crate::limits::{CPU_PERCENT, EXEC_STRING_BYTES_MAX, MEMORY_LIMIT_BYTES, PROCESSES_MAX, USER_BYTES_MAX};
@@ -15,7 +15,7 @@ const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
 
-/// What a drone runs: a process if there is a `command`, and otherwise a container.
+/// The program that a backend runs: a process if there is a `command`, and otherwise a container.
 #[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum Executable {
@@ -35,7 +35,8 @@ pub struct ProcessExecutable {
     #[serde(default)]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
-    /// Working directory; if absent, the first that it has of its files, `mount`, code and own directory.
+    /// The working directory. Defaults to the first that the backend has of: the key's files, `mount`, the
+    /// template's code, and the backend's own directory.
     #[serde(default)]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
@@ -44,7 +45,7 @@ pub struct ProcessExecutable {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Resource limits for all of its processes combined.
+    /// Resource limits for all of the backend's processes combined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_limits: Option<ProcessLimits>,
     /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` contains the path.
@@ -62,7 +63,7 @@ pub struct ProcessLimits {
     /// Percent of one CPU; 200 means two CPUs.
     #[schema(value_type = Option<schemas::CpuPercent>)]
     pub cpu_percent: Option<u64>,
-    /// Maximum number of processes and threads. At the limit, no more can be started.
+    /// Maximum number of processes and threads.
     #[schema(value_type = Option<schemas::ProcessCount>)]
     pub processes_max: Option<u64>,
 }
@@ -77,7 +78,7 @@ pub struct DockerExecutable {
     #[serde(default)]
     #[schema(value_type = Option<schemas::PullPolicy>)]
     pub pull_policy: Option<String>,
-    /// `{username, password}`.
+    /// Credentials for the image registry: `{username, password}`.
     #[serde(default)]
     #[schema(value_type = Option<schemas::RegistryCredentials>)]
     pub credentials: Option<Value>,
@@ -96,18 +97,18 @@ pub struct DockerExecutable {
     /// Docker network.
     #[serde(default)]
     pub network_name: Option<String>,
-    /// Whether the engine's init runs as process 1, to reap orphans and pass signals on. By default it does
+    /// Whether the engine's init runs as process 1, to reap orphans and forward signals. By default it does
     /// only if the image's command is `sleep` or `tail -f /dev/null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
-    /// Not supported. A stored template may have it, which a drone with `--backend-user` refuses.
+    /// Not supported. If a stored template has it, a drone with `--backend-user` refuses the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub user: Option<Value>,
 }
 
 impl Executable {
-    /// Reads and checks either form.
+    /// Parses and validates a process or a container.
     pub fn parse(value: &Value) -> Result<Self, FieldError> {
         let Some(object) = value.as_object() else {
             return Err(FieldError::new(
@@ -194,7 +195,7 @@ fn check_limits(limits: &Value) -> Result<(), FieldError> {
             "memory_limit_bytes" => MEMORY_LIMIT_BYTES,
             "cpu_percent" => CPU_PERCENT,
             "processes_max" => PROCESSES_MAX,
-            // The caller would rely on a limit that nothing enforces.
+            // Reject unknown limits, because the caller would rely on a limit that nothing enforces.
             _ => {
                 let problem = format!(
                     "has {name:.64}, but a process takes only memory_limit_bytes, cpu_percent and processes_max"
@@ -210,7 +211,7 @@ fn check_limits(limits: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
-/// The name of a variable for a message. If it was written as `NAME=value`, the value is left out.
+/// Returns a variable's name for an error message, dropping the value if it was written as `NAME=value`.
 fn shown_name(name: &str) -> String {
     name.chars().take_while(|letter| *letter != '=').take(64).collect()
 }
@@ -223,9 +224,9 @@ fn check_env_types(env: &Value) -> Result<(), FieldError> {
     })
 }
 
-/// Refuses a variable with which every exec would fail.
+/// Rejects a variable that is too long for `execve`.
 fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
-    // With the sign between them.
+    // The extra byte is the `=` between name and value.
     let bytes = |(name, value): &(&String, &String)| name.len() + value.len() + 1;
     match env.iter().find(|variable| bytes(variable) > EXEC_STRING_BYTES_MAX) {
         None => Ok(()),

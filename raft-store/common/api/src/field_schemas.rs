@@ -30,9 +30,9 @@ named_schemas! {
     Environment = of_type(Type::Object)
         .property_names(Some(matching(r"^[^\x00=]+$", EXEC_STRING_BYTES_MAX).build()))
         .additional_properties(Some(secret(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX))));
-    /// The name of a key's own variable.
+    /// The name of a per-key environment variable.
     KeyVariable = matching("^[A-Za-z_][A-Za-z0-9_]*$", 128);
-    /// A key's own variables. It can have 64, with 16384 bytes of names and values together.
+    /// A key's own environment variables: at most 64, with 16384 bytes of names and values in total.
     KeyVariables = of_type(Type::Object)
         .property_names(Some(matching("^[A-Za-z_][A-Za-z0-9_]*$", 128).build()))
         .additional_properties(Some(
@@ -52,23 +52,23 @@ named_schemas! {
     UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
     /// A position in the history of keys: a log index, and optionally the number of an event within that entry.
     Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
-    /// Milliseconds. One request waits at most 120000.
+    /// A wait in milliseconds. One request waits at most 120000.
     WaitMs = integer(0, u64::MAX);
-    /// Milliseconds.
+    /// A command's timeout, in milliseconds.
     ExecTimeoutMs = integer(1, u64::MAX);
-    /// Milliseconds of cluster time.
+    /// A backend's ttl, in milliseconds of cluster time.
     BackendTtlMs = integer(holdfast_types::lease::BACKEND_TTL_MS_MIN, u64::MAX);
-    /// Milliseconds of cluster time.
+    /// A drain's deadline, in milliseconds of cluster time.
     DrainMs = integer(0, DRAIN_DEADLINE_MS_MAX);
-    /// Seconds.
+    /// A grace period, in seconds.
     GraceSeconds = integer(0, GRACE_SECONDS_MAX.into());
-    /// Seconds.
+    /// A readiness timeout, in seconds.
     ReadySeconds = integer(0, READY_TIMEOUT_SECONDS_MAX.into());
-    /// Bytes.
+    /// A memory limit, in bytes.
     MemoryBytes = integer(*MEMORY_LIMIT_BYTES.start(), *MEMORY_LIMIT_BYTES.end());
     /// Percent of one CPU.
     CpuPercent = integer(*CPU_PERCENT.start(), *CPU_PERCENT.end());
-    /// Processes and threads.
+    /// A number of processes and threads.
     ProcessCount = integer(*PROCESSES_MAX.start(), *PROCESSES_MAX.end());
     /// When the drone pulls an image.
     PullPolicy = words(&["IfNotPresent", "Always", "Never"]);
@@ -80,7 +80,7 @@ fn formatted(format: KnownFormat) -> ObjectBuilder {
     of_type(Type::String).format(Some(SchemaFormat::KnownFormat(format)))
 }
 
-/// Marks a string as a secret. Only administrators are shown the values of a template's object that has one.
+/// Marks a string as a secret. In a template, only administrators see the values of an object that has one.
 fn secret(string: ObjectBuilder) -> ObjectBuilder {
     string.format(Some(SchemaFormat::KnownFormat(KnownFormat::Password)))
 }
@@ -92,7 +92,7 @@ const _: () = assert!(WAIT_MS_MAX == 120_000, "the description of WaitMs names i
 pub struct RegistryCredentials {
     /// Name of the account.
     pub username: String,
-    /// Its password or token.
+    /// The account's password or token.
     #[schema(format = Password)]
     pub password: String,
 }

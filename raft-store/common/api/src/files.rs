@@ -39,32 +39,32 @@ pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesCon
     }
 }
 
-/// `true` stands for an object with the defaults.
+/// The `files` setting. `true` is short for an object with the defaults.
 #[derive(Debug, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum FilesSetting {
     /// Whether the key has files.
     Enabled(bool),
-    /// It has files, with these settings.
+    /// The key has files, with these settings.
     Config(FilesConfig),
 }
 
-/// How far a key's files are saved.
+/// Whether a key's files are saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum FilesState {
-    /// The store has everything, and the key can start on any of its drones.
+    /// The store has all changes, and the key can start on any drone that uses the store.
     Saved,
-    /// A backend is using them. If its changes cannot be saved, `problem` says why.
+    /// A backend is using the files. If its changes cannot be saved, `problem` says why.
     Running,
-    /// The backend has ended, and its drone is saving them.
+    /// The backend has terminated, and its drone is saving the files.
     Saving,
-    /// The drone that has them cannot save them; see `problem`.
+    /// The drone that has the files cannot save them; see `problem`.
     Unsaved,
     /// The drone that has unsaved changes is lost.
     Lost,
-    /// An operator has deleted them.
+    /// An operator has deleted the files.
     Deleted,
 }
 
@@ -78,37 +78,37 @@ pub struct FilesInfo {
     pub namespace: String,
     /// The URL of the store.
     pub store: String,
-    /// How far they are saved.
+    /// Whether the files are saved.
     pub state: FilesState,
-    /// The drone on which they were written last.
+    /// The drone that last wrote the files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone: Option<String>,
     /// The last save; absent before the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
-    /// What is wrong, in human-readable form.
+    /// A human-readable description of any problem with the files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The last time that the key went on without unsaved changes.
+    /// The last time that the key resumed from a save and lost unsaved changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FilesLoss>,
-    /// What slows its saves down although they succeed, in human-readable form.
+    /// A human-readable reason why saves are slow, although they succeed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
-    /// The saves that are kept until they are forgotten, by their names. Those that were asked for without a
-    /// name, and the last ones of versions, are kept for a while, and stand under their ids.
+    /// The key's checkpoints by name, which are kept until they are forgotten. Saves requested without a
+    /// name, and the last save of each template version, are kept for a limited time and listed by id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub checkpoints: BTreeMap<String, Save>,
-    /// The template of the last backend that had them.
+    /// The template of the last backend that used the files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Which version of the key's template its last saves belong to, oldest first.
+    /// The template versions that the key's recent saves belong to, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<FilesVersion>,
 }
 
 impl FilesInfo {
-    /// The entry of [`Self::versions`] that covers this save.
+    /// Returns the entry of [`Self::versions`] that covers `save`.
     pub fn version_of(&self, save: SaveId) -> Option<&FilesVersion> {
         self.versions
             .iter()
@@ -116,30 +116,31 @@ impl FilesInfo {
     }
 }
 
-/// The saves of a key that belong to one version of its template. They last until the next entry begins.
+/// A range of a key's saves that belong to one template version. It ends where the next entry begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesVersion {
-    /// The first number in the id of the first such save.
+    /// The first number in the id of the range's first save.
     pub epoch: u64,
-    /// The second number in that id.
+    /// The second number in the id of the range's first save.
     pub token: u64,
-    /// Absent if it is not known.
+    /// The template version; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Whether that version may have served from these files. Otherwise it failed, or is still starting.
+    /// Whether the version may have served requests from these files. False if it failed or is still
+    /// starting.
     pub served: bool,
 }
 
-/// A key has gone on from its last save, since its drone was lost.
+/// A loss of unsaved changes: the key's drone was lost, so the key resumed from its last save.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesLoss {
-    /// When, in milliseconds of cluster time.
+    /// When the loss occurred, in milliseconds of cluster time.
     pub at_ms: u64,
     /// The drone that had the unsaved changes.
     pub drone: String,
-    /// The save that the key went on from; absent if there was none.
+    /// The save that the key resumed from; absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_from: Option<Save>,
 }
@@ -148,7 +149,7 @@ pub struct FilesLoss {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesPage {
-    /// The rows, in the order of namespaces and names.
+    /// The keys with files, sorted by namespace and name.
     pub files: Vec<FilesInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -181,8 +182,8 @@ pub struct FilesRequest {
     /// The URL of the store, for a key without files in a cluster with several stores. Required for `import`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
-    /// The name of a save: for `save` the one to give, for `restore` in place of `save`, and required for
-    /// `forget`. It has up to 64 letters, digits, `.`, `_` and `-`.
+    /// A checkpoint name of up to 64 letters, digits, `.`, `_` and `-`. `save` creates it, `restore` accepts
+    /// it in place of `save`, and `forget` requires it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
     /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
@@ -192,14 +193,14 @@ pub struct FilesRequest {
     /// meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
-    /// For `save`, by an administrator: the template to which the files belong from then on. `""` leaves them to
-    /// whatever starts the key next.
+    /// For `save`, by an administrator: assigns the files to this template. With `""`, whichever template
+    /// starts the key next gets them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub give_to: Option<String>,
 }
 
 impl FilesRequest {
-    /// A request for this key.
+    /// Creates a request for the key `name` in `namespace`.
     pub fn new(name: impl Into<String>, namespace: impl Into<String>) -> Self {
         Self { name: name.into(), namespace: namespace.into(), ..Self::default() }
     }
@@ -238,7 +239,7 @@ pub struct CopyFiles {
 }
 
 impl CopyFiles {
-    /// Copies the present files of the key `name` to the key `to`.
+    /// Creates a request to copy the current files of the key `name` to the key `to`.
     pub fn new(name: impl Into<String>, to: impl Into<String>, namespace: impl Into<String>) -> Self {
         Self { name: name.into(), to: to.into(), namespace: namespace.into(), ..Self::default() }
     }
@@ -253,18 +254,18 @@ impl CopyFiles {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesImport {
-    /// The store must name this cluster as its owner.
+    /// The cluster's id, which the store must record as its owner.
     pub cluster_id: String,
     /// The epoch of the store.
     pub epoch: u64,
     /// The fencing token of the lock, under which the save is written.
     pub token: u64,
-    /// The timeline of the lock.
+    /// The lock's lease timeline.
     pub lease: LeaseConfig,
     /// The last save that the cluster knows of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
-    /// Whether that is certain to be the last one. Otherwise a larger one in the store is the parent.
+    /// Whether `head` is known to be the last save. If not, any newer save in the store is the parent.
     pub is_checked: bool,
 }
 
@@ -280,7 +281,7 @@ pub struct FilesCommit {
     pub namespace: String,
     /// The URL of the store.
     pub store: String,
-    /// The id of the save that it replaces.
+    /// The id of the save that the import replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub parent: Option<SaveId>,
@@ -292,18 +293,18 @@ pub struct FilesCommit {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesStoreInfo {
-    /// Its URL.
+    /// The store's URL.
     pub url: String,
-    /// The epoch in which this cluster owns it; absent if it does not.
+    /// The epoch in which this cluster owns the store; absent if it is not the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// The number of connected drones that offer it.
+    /// The number of connected drones that offer the store.
     pub drones: u64,
-    /// The number of keys that have had files in it.
+    /// The number of keys that have had files in the store.
     pub keys: u64,
-    /// The size of their last saves together.
+    /// The total size of those keys' last saves.
     pub bytes: u64,
-    /// What a drone reports about it, in human-readable form.
+    /// A human-readable problem that a drone reports about the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -312,7 +313,7 @@ pub struct FilesStoreInfo {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesStores {
-    /// In the order of their URLs.
+    /// The stores, sorted by URL.
     pub stores: Vec<FilesStoreInfo>,
 }
 
@@ -329,29 +330,29 @@ pub fn check_store(field: &'static str, url: &str) -> Result<(), FieldError> {
     holdfast_types::names::check_text(field, url, STORE_URL_BYTES_MAX)
 }
 
-/// A key with files that keeps another version than its template's current one.
+/// A key with files that stays on a version other than its template's current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PinnedKey {
     /// The key, without its tag.
     pub key: KeyConfig,
-    /// The version that it runs.
+    /// The template version that the key runs.
     pub version: u64,
-    /// Whether that version is later than the current one. Only an operator moves such a key.
+    /// Whether `version` is later than the current one. Only an operator can move such a key.
     pub ahead: bool,
-    /// The version that it could not move to.
+    /// The version that the key failed to move to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_version: Option<u64>,
-    /// Why it could not, in human-readable form.
+    /// Why the move failed, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The first backend that failed with that version. Absent if none was started.
+    /// The first backend that failed with `failed_version`. Absent if none was started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
 }
 
 impl PinnedKey {
-    /// Says which version the key runs, and why. It follows the key's name.
+    /// Describes which version the key runs and why, as a phrase to follow the key's name.
     pub fn describe(&self) -> String {
         let version = self.version;
         match (self.failed_version, &self.cause) {

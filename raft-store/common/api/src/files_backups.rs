@@ -9,13 +9,14 @@ use utoipa::ToSchema;
 pub struct BackupReport {
     /// The URL of the store that the backup is written to.
     pub target: String,
-    /// What has happened.
+    /// The event to report.
     pub event: BackupEvent,
-    /// With `succeeded`: for how long the target keeps generations, in milliseconds. Absent if it keeps none.
+    /// With `succeeded`: how long the target retains old generations, in milliseconds. Absent if it keeps
+    /// none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
-    /// With `succeeded`: how many milliseconds ago, if not just now. A restore reports the last run that it
-    /// finds.
+    /// With `succeeded`: the run's age in milliseconds, if it did not just finish. A restore reports the last
+    /// run that it finds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ms: Option<u64>,
     /// With `failed`: the cause, in human-readable form. The first 512 bytes are kept.
@@ -24,13 +25,13 @@ pub struct BackupReport {
 }
 
 impl BackupReport {
-    /// A report without details.
+    /// Creates a report without optional fields.
     pub fn new(target: impl Into<String>, event: BackupEvent) -> Self {
         Self { target: target.into(), event, keep_ms: None, age_ms: None, failure: None }
     }
 }
 
-/// What a [`BackupReport`] says.
+/// The event in a [`BackupReport`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -49,7 +50,7 @@ pub enum BackupEvent {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackupList {
-    /// In the order of their targets.
+    /// The status of each backup target, sorted by URL.
     pub backups: Vec<BackupStatus>,
 }
 
@@ -57,21 +58,21 @@ pub struct BackupList {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackupStatus {
-    /// The URL of the store that they are written to.
+    /// The URL of the store that the backups are written to.
     pub target: String,
-    /// Whether it is the target of `holdfast init --files-backup`.
+    /// Whether this is the target of `holdfast init --files-backup`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scheduled: bool,
     /// Whether any run has succeeded.
     pub has_succeeded: bool,
     /// Milliseconds since the last successful run ended, or else since the cluster learned of the target.
     pub age_ms: u64,
-    /// Whether that is more than 3 hours for the target of `holdfast init`, or 26 hours for another.
+    /// Whether `age_ms` exceeds 3 hours for the target of `holdfast init`, or 26 hours for any other.
     pub overdue: bool,
-    /// Why the last run has failed, if it has.
+    /// The error of the last run, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// For how long the target keeps generations, in milliseconds, as of the last successful run. Absent if
+    /// How long the target retains old generations, in milliseconds, as of the last successful run. Absent if
     /// it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,

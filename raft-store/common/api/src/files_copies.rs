@@ -4,7 +4,7 @@ use holdfast_types::files::{Save, SaveId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Most keys in one [`MoveFiles`].
+/// Maximum number of keys in one [`MoveFiles`].
 pub const MOVED_KEYS_MAX: usize = 64;
 
 /// GET `/ctrl/files/status`.
@@ -15,7 +15,7 @@ pub struct FilesStatus {
     pub in_use: bool,
     /// The number of voters whose copy works and has every save.
     pub copies: u64,
-    /// In the order of their ids.
+    /// The status of each controller's copy, sorted by member id.
     pub controllers: Vec<CopyStatus>,
 }
 
@@ -25,35 +25,36 @@ pub struct FilesStatus {
 pub struct CopyStatus {
     /// The controller's member id.
     pub member: u64,
-    /// Whether it is a voter, whose copy counts for a commit.
+    /// Whether the controller is a voter, so that its copy counts towards a commit.
     pub voter: bool,
-    /// Whether it works and has every save.
+    /// Whether the copy works and has every save.
     pub complete: bool,
-    /// The size of its objects together.
+    /// The total size of the copy's objects.
     pub bytes: u64,
-    /// How much more it takes before it refuses new data.
+    /// The bytes that the copy can still accept before it refuses new data.
     pub room_bytes: u64,
-    /// The number of keys whose saves it has still to check or fetch.
+    /// The number of keys whose saves the copy must still check or fetch.
     pub lacking_keys: u64,
-    /// The size of their last saves together. It may have a part of that already.
+    /// The total size of those keys' last saves, part of which may already be present.
     pub lacking_bytes: u64,
     /// The number of objects that were found damaged, and are not repaired yet.
     pub damaged_objects: u64,
-    /// The number of keys whose last save it cannot complete, because no controller has all of it.
+    /// The number of keys whose last save cannot be completed, because no controller has all of it.
     pub lost_keys: u64,
-    /// The first few of them, as `NAMESPACE/NAME` or `NAME`.
+    /// The first few lost keys, as `NAMESPACE/NAME` or `NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
-    /// Whether it is reading all its objects for `holdfast files verify`.
+    /// Whether the copy is reading all its objects for `holdfast files verify`.
     #[serde(default)]
     pub verifying: bool,
-    /// The number of damaged objects that it has repaired since its controller started.
+    /// The number of damaged objects repaired since the controller started.
     #[serde(default)]
     pub repaired_objects: u64,
-    /// Why it takes no saves, in human-readable form. If the controller does not respond, all numbers are 0.
+    /// Why the copy accepts no saves, in human-readable form. If the controller does not respond, all numbers
+    /// are 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// What is worth knowing although it works, in human-readable form.
+    /// A human-readable remark about a copy that works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
@@ -68,7 +69,7 @@ pub struct KeyHead {
     #[serde(default)]
     #[schema(value_type = crate::schemas::Namespace)]
     pub namespace: String,
-    /// Absent if it has none.
+    /// The key's last save; absent if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
 }
@@ -77,25 +78,25 @@ pub struct KeyHead {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyHeads {
-    /// The rows, in the order of namespaces and names.
+    /// The keys with their last saves, sorted by namespace and name.
     pub heads: Vec<KeyHead>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
 
-/// The response to POST `/ctrl/files/take-over/prepare`: what a take-over of the built-in store would lose.
+/// The response to POST `/ctrl/files/take-over/prepare`: the saves that a take-over of the built-in store
+/// would lose.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TakeOverPlan {
     /// The number of keys that have a save or a record.
     pub keys: u64,
-    /// Whether too few of the earlier cluster's copies are left, so that any key may lack saves of which
-    /// nothing is known.
+    /// Whether so few of the earlier cluster's copies remain that any key may have lost saves undetectably.
     pub too_few_copies: bool,
-    /// The number of keys that are known to go back.
+    /// The number of keys that are known to roll back to an earlier save.
     pub rollback_count: u64,
-    /// The first 10,000 of them, in the order of namespaces and names.
+    /// The first 10,000 keys that roll back, sorted by namespace and name.
     pub rollbacks: Vec<KeyRollback>,
     /// The controllers, drones and checkpoints that could not be read, with the causes, in human-readable
     /// form.
@@ -110,10 +111,10 @@ pub struct KeyRollback {
     pub name: String,
     /// The key's namespace.
     pub namespace: String,
-    /// The id of that save.
+    /// The id of the incomplete save.
     #[schema(value_type = String)]
     pub lost: SaveId,
-    /// The save from which the key goes on; absent if it starts empty.
+    /// The save from which the key resumes; absent if it starts empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save: Option<Save>,
 }
@@ -125,9 +126,9 @@ pub struct MoveFiles {
     pub from: String,
     /// The URL of the store to which the caller has copied their saves.
     pub to: String,
-    /// The epoch that the caller has claimed there for this cluster. It must be later than that of `from`.
+    /// The epoch that the caller has claimed in `to` for this cluster. It must be later than that of `from`.
     pub epoch: u64,
-    /// At most 64, each with its last save in `from`.
+    /// The keys to move, at most 64, each with its last save in `from`.
     pub keys: Vec<KeyHead>,
 }
 
@@ -135,6 +136,6 @@ pub struct MoveFiles {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct MovedFiles {
-    /// For each key of the request: `null` if it is in `to` now, and otherwise why not.
+    /// For each key of the request: `null` if it is now in `to`, or else the reason why it was not moved.
     pub problems: Vec<Option<String>>,
 }

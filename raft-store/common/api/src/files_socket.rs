@@ -1,61 +1,61 @@
 //! The messages about keys' files on the drone socket. They are sent only if both handshakes announce files.
 //!
-//! Each side asks and the other responds, under a number of the caller's choice. Nothing outlives a session:
-//! the caller repeats what it still needs, which is always safe.
+//! Either side can send a numbered request. Outstanding requests are dropped with their session, and the
+//! caller retries them, which is always safe.
 
 use crate::exec::base64;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, Verdict};
 use serde::{Deserialize, Serialize};
 
-/// Most keys in one [`FilesReply`].
+/// Maximum number of keys in one [`FilesReply`].
 pub const KEYS_PER_REPLY_MAX: usize = 64;
-/// Most queries of one session that may be without a reply.
+/// Maximum number of outstanding queries per session.
 pub const QUERIES_MAX: usize = 64;
-/// The largest manifest of a [`SmallSave`].
+/// Maximum size of the manifest of a [`SmallSave`].
 pub const SMALL_SAVE_BYTES_MAX: usize = 64 << 10;
 
-/// A message with the number that its response repeats.
+/// A request or response, with the id that pairs them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbered<T> {
-    /// The caller's number.
+    /// The request id, chosen by the caller.
     pub id: u64,
     /// The message.
     pub body: T,
 }
 
-/// What a drone asks. It is about the store in the drone's `condition`.
+/// A drone's query to a controller, about the store named in the drone's `condition`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesQuery {
-    /// The record of a key, by a linearizable read.
+    /// Reads a key's record linearizably.
     Read {
         /// The key.
         key: KeyConfig,
     },
-    /// A log entry. The reply has the record after it.
+    /// Changes a key's record through the log. The reply has the updated record.
     Change {
         /// The key.
         key: KeyConfig,
-        /// The epoch in the reply from which the drone decided.
+        /// The store's epoch in the reply on which the drone based this change.
         epoch: u64,
         /// The change.
         change: FilesChange,
     },
-    /// Writes a save to the built-in store and commits it, if the controller has announced `small_saves`.
-    /// After [`Verdict::Wait`] the drone has to upload the save, and to commit it by [`Self::Change`].
+    /// Writes a save to the built-in store and commits it. The controller must have announced `small_saves`.
+    /// After [`Verdict::Wait`] the drone must upload the save itself and commit it with [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// A random sample of the keys open or damaged at this drone and not held by the token that opened them.
+    /// Samples the keys that are open or damaged at this drone, but not held by the token that opened them.
     Unsaved {},
-    /// A random choice of the store's keys whose collection is due.
+    /// Samples the store's keys that are due for garbage collection.
     Collections {},
-    /// The store names this cluster as its owner in this epoch.
+    /// Reports that the store names this cluster as its owner in `epoch`.
     Own {
         /// The epoch.
         epoch: u64,
     },
     /// The drone has reopened the records of all its unsaved files from earlier epochs.
     Listed {
-        /// The present epoch.
+        /// The store's current epoch.
         epoch: u64,
     },
 }
@@ -65,11 +65,11 @@ pub enum FilesQuery {
 pub struct SmallSave {
     /// The key.
     pub key: KeyConfig,
-    /// The head that it replaces.
+    /// The head that this save replaces.
     pub parent: Option<SaveId>,
     /// The save.
     pub save: Save,
-    /// At most [`SMALL_SAVE_BYTES_MAX`].
+    /// The save's manifest, at most [`SMALL_SAVE_BYTES_MAX`].
     #[serde(with = "base64")]
     pub manifest: Vec<u8>,
     /// The ids of this session's [`FilesJob::Save`] jobs that had arrived before the capture began. If the
@@ -80,7 +80,7 @@ pub struct SmallSave {
 /// The reply to any [`FilesQuery`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FilesReply {
-    /// [`Verdict::Done`] for a query that changes no record.
+    /// The result of a change. Always [`Verdict::Done`] for a query that changes no record.
     pub verdict: Verdict,
     /// The cluster's id.
     pub cluster_id: String,
@@ -88,13 +88,14 @@ pub struct FilesReply {
     pub epoch: u64,
     /// Whether this cluster owns the store in that epoch. If not, nothing may be decided from the records.
     pub is_owner: bool,
-    /// Whether the log waits for this drone's [`FilesQuery::Listed`].
+    /// Whether the controllers are waiting for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
-    /// Whether it waits for no drone's. Until then a home may still add a save to the store.
+    /// Whether no drone's [`FilesQuery::Listed`] is outstanding. Until then a key's home may still add a
+    /// save.
     pub is_settled: bool,
-    /// The time of day as the cluster has it, in milliseconds since 1970.
+    /// The cluster's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,
-    /// The keys that were asked for. One without a record has the default.
+    /// The requested keys. A key without a record has the default record.
     pub keys: Vec<KeyFiles>,
 }
 
@@ -103,76 +104,76 @@ pub struct FilesReply {
 pub struct KeyFiles {
     /// The key, without a tag.
     pub key: KeyConfig,
-    /// Its record.
+    /// The key's files record.
     pub record: FilesRecord,
-    /// The token that holds the key. In the reply to a change it may be out of date.
+    /// The fencing token that holds the key. It may be stale in the reply to a change.
     pub held_by: Option<u64>,
 }
 
-/// What a controller asks of a drone, since only drones have the store's credentials.
+/// A job that a controller delegates to a drone, since only drones have the store's credentials.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesJob {
-    /// Compare this key's working copy with its record now, and save or remove it. Done after one attempt.
+    /// Reconciles the key's working copy with its record, by saving or removing it. Makes one attempt.
     Look {
         /// The key.
         key: KeyConfig,
     },
-    /// Save the files of a running backend. It is done once a committed save has all that the working copy
-    /// had when the job arrived, and takes no new save if nothing has changed. It fails if that attempt does,
-    /// or if no such backend runs. Jobs share saves.
+    /// Saves the files of a running backend. Succeeds once a committed save has everything that the working
+    /// copy had when the job arrived, which needs no new save if nothing changed. Fails if that attempt fails
+    /// or the backend is not running. Concurrent jobs share a save.
     Save {
         /// The key.
         key: KeyConfig,
         /// The backend's token.
         token: u64,
     },
-    /// List the saves that can be restored, newest first.
+    /// Lists the saves that can be restored, newest first.
     History {
         /// The key.
         key: KeyConfig,
     },
-    /// Write and commit a copy of a save. The result has the new one.
+    /// Writes and commits a copy of a save, and returns the new save.
     Restore {
         /// The key.
         key: KeyConfig,
         /// The token of the lock that the controller holds.
         token: u64,
-        /// The head if absent.
+        /// The save to restore; defaults to the head.
         save: Option<SaveId>,
     },
-    /// Write and commit a tombstone. The result has it.
+    /// Writes and commits a tombstone, and returns it.
     Delete {
         /// The key.
         key: KeyConfig,
         /// The token of the lock that the controller holds.
         token: u64,
     },
-    /// Take ownership of the store in a new epoch, first in the store, then in the log, unless already owned.
+    /// Claims the store in a new epoch, first in the store and then in the log, unless it is already owned.
     TakeOver {},
-    /// Fork another key's save. The result has the new save, which the controller then commits, or none if
-    /// the store already has files of the key. Only drones that read format 2 know this job.
+    /// Forks another key's save. Returns the new save for the controller to commit, or nothing if the store
+    /// already has files of the key. Only drones that read format 2 support this job.
     Fork {
         /// The key that gets the fork.
         key: KeyConfig,
-        /// The token of the lock that the controller holds on it.
+        /// The token of the lock that the controller holds on `key`.
         token: u64,
         /// The key that has the save.
         from: KeyConfig,
         /// The save.
         save: SaveId,
     },
-    /// Before a take-over of the built-in store, upload the closed working copies that are newer than its
+    /// Before a take-over of the built-in store, uploads the closed working copies that are newer than its
     /// saves.
     Rescue {},
 }
 
-/// The text with which [`FilesJob::Rescue`] fails while the uploads go on. The controller then repeats it.
+/// The error text of [`FilesJob::Rescue`] while uploads are in progress. The controller then retries.
 pub const RESCUE_IN_PROGRESS: &str = "it is still uploading";
 
-/// Why a query or a job has no result.
+/// Why a query or a job failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FilesFailure {
-    /// What it names does not exist, and nothing was done.
+    /// The requested item does not exist, and nothing was done.
     #[error("{0}")]
     NotFound(String),
     /// The request may or may not have taken effect. Another attempt, or another drone, may succeed.

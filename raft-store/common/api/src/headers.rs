@@ -7,7 +7,7 @@ pub const OUTPUT_WITH_KEEP_ALIVES: &str = "application/vnd.holdfast.output";
 /// Sent while a backend is quiet, so that proxies keep the connection open. It never occurs in UTF-8 output.
 pub const OUTPUT_KEEP_ALIVE: u8 = 0xff;
 
-/// They concern one connection, beside those that `Connection` names.
+/// The standard hop-by-hop headers. The `Connection` header can name more.
 const OF_CONNECTION: [HeaderName; 9] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
@@ -20,13 +20,13 @@ const OF_CONNECTION: [HeaderName; 9] = [
     HeaderName::from_static("proxy-connection"),
 ];
 
-/// What `Connection` names, in lower case.
+/// Returns the options listed in the `Connection` header, in lower case.
 pub fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = String> {
     let values = headers.get_all(header::CONNECTION).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).map(|option| option.trim().to_ascii_lowercase())
 }
 
-/// Removes the headers that concern one connection.
+/// Removes all hop-by-hop headers.
 pub fn remove_connection_headers(headers: &mut HeaderMap) {
     let named: Vec<String> = connection_options(headers).collect();
     for name in named {

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
 
-/// Said of a cluster of two voters.
+/// The warning for a cluster of two voters.
 pub const TWO_VOTERS: &str = "a cluster of two voters tolerates no failure: it stops if either of them does. Add a third with \
                               `holdfast join`, or by hand with `holdfast cluster add HOST:PORT`";
 
@@ -15,20 +15,20 @@ pub const TWO_VOTERS: &str = "a cluster of two voters tolerates no failure: it s
 pub struct Health {
     /// Whether `problems` is empty.
     pub healthy: bool,
-    /// What is wrong, the worst first. Only the first few of each kind are listed.
+    /// The problems, most severe first. Only the first few of each kind are listed.
     pub problems: Vec<Finding>,
-    /// What is worth knowing, although nothing has failed.
+    /// Informational findings, which are not failures.
     pub notes: Vec<Finding>,
 }
 
 impl Health {
-    /// The verdict that follows from these findings.
+    /// Creates a report that is healthy if `problems` is empty.
     pub fn new(problems: Vec<Finding>, notes: Vec<Finding>) -> Self {
         Self { healthy: problems.is_empty(), problems, notes }
     }
 }
 
-/// The kinds of findings that this version knows. Each is displayed as its word in [`Finding::kind`].
+/// The kinds of findings that this version knows. Each is displayed as its [`Finding::kind`] string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -65,7 +65,7 @@ pub enum FindingKind {
     SeparateFilesStores,
     TwoVoters,
     VersionOnTrial,
-    // Of the built-in store for files. The last one is a note.
+    // Findings about the built-in store. The last is a note, and the others are problems.
     FilesSavesLost,
     FilesCopyFailing,
     FilesCopyBehind,
@@ -76,15 +76,15 @@ pub enum FindingKind {
     // Notes.
     AlarmsOverdue,
     FilesHomeGone,
-    // Of backups. The last one is a note.
+    // Findings about backups. The last is a note, and the others are problems.
     BackupFailed,
     BackupOverdue,
     BackupAge,
-    // Of what proxies fail to deliver. The last one is a note.
+    // Findings about requests that proxies fail to deliver. The last is a note.
     VisitsFailing,
     DroneUnreachable,
     KeyVisitsFailing,
-    // Of the certificates that proxies serve. The last two are notes.
+    // Findings about the certificates that proxies serve. The last two are notes.
     CertificateFailing,
     ProxiesDiffer,
     ProxyProblem,
@@ -101,7 +101,7 @@ pub enum FindingKind {
     VersionFailing,
     // A problem.
     ControllerClockWrong,
-    // Of the controllers' writes. Only the first one is a problem.
+    // Findings about the controllers' disk writes. Only the first is a problem.
     WritesFailing,
     WritesPaused,
     MemberDisk,
@@ -118,35 +118,35 @@ impl fmt::Display for FindingKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Finding {
-    /// A word for programs, such as `no_leader` or `kept_keys_down`. Later versions may add kinds.
+    /// A machine-readable kind, such as `no_leader` or `kept_keys_down`. Later versions may add kinds.
     pub kind: String,
-    /// What was found, in human-readable form.
+    /// A human-readable description of the finding.
     pub message: String,
-    /// What to do about it, unless the message says so.
+    /// The suggested remedy, unless the message includes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advice: Option<String>,
-    /// The id of the member, if it is about a single one.
+    /// The member's id, if the finding is about a single member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<u64>,
 }
 
 impl Finding {
-    /// A finding without advice.
+    /// Creates a finding without advice.
     pub fn new(kind: &str, message: impl Into<String>) -> Self {
         Self { kind: kind.to_owned(), message: message.into(), advice: None, member: None }
     }
 
-    /// A finding of a known kind, without advice.
+    /// Creates a finding of a known kind, without advice.
     pub fn of(kind: FindingKind, message: impl Into<String>) -> Self {
         Self::new(&kind.to_string(), message)
     }
 
-    /// Its kind, unless a later version has added that.
+    /// Returns the finding's kind, or `None` if this version does not know it.
     pub fn known_kind(&self) -> Option<FindingKind> {
         FindingKind::deserialize(StrDeserializer::<Error>::new(&self.kind)).ok()
     }
 
-    /// Adds what to do about it.
+    /// Adds a suggested remedy.
     #[must_use]
     pub fn with_advice(self, advice: impl Into<String>) -> Self {
         Self { advice: Some(advice.into()), ..self }

@@ -26,12 +26,12 @@ pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, 
 
 /// Response header that names the leader's URL.
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
-/// Response header beside [`LEADER_HEADER`]: a number that grows when a member comes, goes or moves.
+/// Response header sent with [`LEADER_HEADER`]: a number that grows when a member joins, leaves or moves.
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
 /// Header with a cluster's id. A response names the controller's cluster. A request that names another one is refused
 /// with status 421.
 pub const CLUSTER_HEADER: &str = "x-holdfast-cluster";
-/// Header of that refusal: the ids of the clusters whose backups this one was restored from, separated by commas.
+/// Header of a 421 response: the comma-separated ids of the clusters that this one was restored from.
 pub const RESTORED_FROM_HEADER: &str = "x-holdfast-restored-from";
 /// Request header of a lock's acquisition: `true` marks the key as [managed](KeyInfo::managed).
 pub const MANAGED_HEADER: &str = "x-holdfast-managed";
@@ -51,24 +51,24 @@ pub const REPLAYED_HEADER: &str = "x-holdfast-replayed";
 pub struct BackendStatusMessage {
     /// Status.
     pub status: BackendStatus,
-    /// Why it is terminating or has terminated; otherwise absent.
+    /// Why the backend is terminating or has terminated; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_reason: Option<TerminationReason>,
-    /// Whether it was given a grace period.
+    /// Whether the backend was given a grace period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_kind: Option<TerminationKind>,
-    /// Whether it exited with a non-zero code; only when terminated.
+    /// Whether the backend exited with a non-zero code; present only once it has terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_error: Option<bool>,
-    /// When the controllers recorded it, in milliseconds of cluster time.
+    /// When the controllers recorded this status, in milliseconds of cluster time.
     pub time: u64,
-    /// Ours: its exit code, or 128 + the signal number if a signal terminated it.
+    /// Ours: the backend's exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Ours: the signal that terminated it.
+    /// Ours: the signal that terminated the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Ours: why it was not started or did not become ready, in human-readable form.
+    /// Ours: why the backend was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -76,7 +76,7 @@ pub struct BackendStatusMessage {
 /// GET `/ctrl/status`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct StatusResponse {
-    /// `ok`.
+    /// Always `ok`.
     pub status: String,
     /// Crate version.
     pub version: String,
@@ -87,27 +87,27 @@ pub struct StatusResponse {
 /// GET `/ctrl/c/{cluster}/state`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterState {
-    /// Its drones.
+    /// The cluster's drones.
     pub drones: Vec<DroneState>,
-    /// Its proxies that are connected to a controller.
+    /// The cluster's proxies that are connected to a controller.
     pub proxies: Vec<NodeState>,
 }
 
 /// A drone in Plane's format; ages in whole seconds.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
-    /// Heard from recently enough to be eligible for scheduling, and not opening a new store.
+    /// Whether the drone has a recent enough heartbeat to get backends, and is not opening a new store.
     pub ready: bool,
-    /// Accepts no new backends, because an operator is draining it or because it is shutting down.
+    /// Whether the drone accepts no new backends, because it is being drained or is shutting down.
     pub draining: bool,
-    /// Seconds since its last heartbeat.
+    /// Seconds since the drone's last heartbeat.
     pub last_heartbeat_age: i64,
     /// Number of backends that have not terminated.
     pub backend_count: u64,
-    /// Ours: when its remaining backends are asked to terminate, in milliseconds of cluster time.
+    /// Ours: when the drone's remaining backends are asked to terminate, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
-    /// Its name, version and controller.
+    /// The drone's name, version and controller.
     pub node: NodeState,
 }
 
@@ -116,13 +116,13 @@ pub struct DroneState {
 pub struct NodeState {
     /// `{"Drone": "dr-a"}` or `{"Proxy": "px-a"}`.
     pub name: NodeName,
-    /// Version reported in its handshake.
+    /// The version reported in the node's handshake.
     pub plane_version: String,
-    /// Git hash reported in its handshake.
+    /// The Git hash reported in the node's handshake.
     pub plane_hash: String,
-    /// The controller it is connected to.
+    /// The controller that the node is connected to.
     pub controller: String,
-    /// Seconds since that controller was last heard from.
+    /// Seconds since the node's controller was last heard from.
     pub controller_heartbeat_age: i64,
 }
 
@@ -202,10 +202,10 @@ pub struct RevokeRequest {
 /// A key's name without its tag: body of `/ctrl/key/prevent-renewal` and the like.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct KeyName {
-    /// Name.
+    /// The key's name.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Namespace.
+    /// The key's namespace.
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
@@ -215,16 +215,16 @@ pub struct KeyName {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyInfo {
-    /// Name.
+    /// The key's name.
     pub name: String,
-    /// Namespace.
+    /// The key's namespace.
     pub namespace: String,
-    /// Tag.
+    /// The key's tag.
     pub tag: String,
-    /// The backend that holds it; empty if a program does.
+    /// The backend that holds the key; empty if a program holds it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub backend: String,
-    /// The drone that backend was scheduled to; empty if a program holds the key.
+    /// The drone that the backend was scheduled to; empty if a program holds the key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub drone: String,
     /// The self-reported name of the program that holds the key; absent if a backend holds it.
@@ -232,7 +232,7 @@ pub struct KeyInfo {
     pub holder: Option<String>,
     /// Fencing token.
     pub token: u64,
-    /// Whether it may be renewed.
+    /// Whether the lease may be renewed.
     pub allow_renew: bool,
     /// Whether the program releases the key by itself once its work has ended, as `holdfast run` and `hold` do. To
     /// take such a key away, stop it.
@@ -241,9 +241,9 @@ pub struct KeyInfo {
     /// Whether the program was told to stop, and has not released the key yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
-    /// Cluster time in milliseconds.
+    /// When the key was acquired, in milliseconds of cluster time.
     pub acquired_at: u64,
-    /// Cluster time in milliseconds.
+    /// When the lease expires, in milliseconds of cluster time.
     pub expires_at: u64,
     /// Cluster time until `expires_at` in milliseconds, negative once it has passed.
     pub expires_in_ms: i64,
@@ -253,19 +253,19 @@ pub struct KeyInfo {
     /// The template that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// The version of that template.
+    /// The template version that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template_version: Option<u64>,
-    /// Its alarm. Listings omit it.
+    /// The key's alarm. Listings omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<AlarmInfo>,
 }
 
-/// One page of a listing.
+/// One page of held keys.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyPage {
-    /// The rows.
+    /// The keys on this page.
     pub keys: Vec<KeyInfo>,
     /// The page reflects the state at exactly this log index. A watch from the index of the first page misses nothing; for keys
     /// on a later page, it repeats the events from before that page was read.
@@ -280,27 +280,27 @@ pub struct KeyPage {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyStatus {
-    /// Name.
+    /// The key's name.
     pub name: String,
-    /// Namespace.
+    /// The key's namespace.
     pub namespace: String,
-    /// Whether a backend or a program holds it.
+    /// Whether a backend or a program holds the key.
     pub held: bool,
-    /// Why it is not running, in human-readable form. Absent if a ready backend or a program holds it.
+    /// Why the key is not running, in human-readable form. Absent if a ready backend or a program holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// The template that it is kept with.
+    /// For a kept key, the template that it is started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
-    /// Its alarm, whether that is waiting or due.
+    /// The key's alarm, whether pending or due.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<AlarmInfo>,
     /// Number of consecutive most recent backends that exited or failed soon after their start.
     pub crashes: u32,
-    /// Set if it keeps another version than its template's current one.
+    /// Set if the key stays on a version other than its template's current one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<crate::files::PinnedKey>,
-    /// Its last ten backends that are on record, newest first.
+    /// The key's last ten backends on record, newest first.
     pub backends: Vec<BackendInfo>,
 }
 
@@ -308,39 +308,39 @@ pub struct KeyStatus {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackendInfo {
-    /// Id.
+    /// The backend's id.
     pub id: String,
-    /// Its key.
+    /// The backend's key.
     pub key: KeyConfig,
-    /// Cluster it was scheduled in.
+    /// The cluster that the backend was scheduled in.
     pub cluster: String,
-    /// Drone it was scheduled to.
+    /// The drone that the backend was scheduled to.
     pub drone: String,
-    /// Status.
+    /// The backend's status.
     pub status: BackendStatus,
-    /// The address it listens on, while waiting or ready.
+    /// The address that the backend listens on, while it is waiting or ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
-    /// Fencing token of its acquisition.
+    /// The fencing token with which the backend acquired its key.
     pub fencing_token: u64,
-    /// Cluster time in milliseconds.
+    /// When the backend was created, in milliseconds of cluster time.
     pub created_at: u64,
     /// Cluster time of the last change of status, in milliseconds.
     pub status_at: u64,
-    /// Why it is terminating or has terminated; otherwise absent.
+    /// Why the backend is terminating or has terminated; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_reason: Option<TerminationReason>,
-    /// Whether it was given a grace period.
+    /// Whether the backend was given a grace period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_kind: Option<TerminationKind>,
-    /// Its exit code, or 128 + the signal number if a signal terminated it.
+    /// The backend's exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// The signal that terminated it.
+    /// The signal that terminated the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Why it was not started or did not become ready, in human-readable form.
+    /// Why the backend was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
     /// Resource usage as last reported by its drone. Returned by the controller that the drone is connected to, and by any other
@@ -350,7 +350,7 @@ pub struct BackendInfo {
     /// The template that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// The version of that template.
+    /// The template version that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template_version: Option<u64>,
 }
@@ -380,11 +380,11 @@ pub struct BackendMetrics {
     pub sys_cpu: u64,
 }
 
-/// One page of a listing.
+/// One page of backends.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackendPage {
-    /// The rows.
+    /// The backends on this page.
     pub backends: Vec<BackendInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -395,7 +395,7 @@ pub struct BackendPage {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DroneInfo {
-    /// Never reused.
+    /// The drone's id, which is never reused.
     pub id: i32,
     /// Name, unique in its cluster.
     pub name: String,
@@ -406,65 +406,68 @@ pub struct DroneInfo {
     /// Identifies one run of the drone's process, or one session of a Plane drone.
     #[serde(default)]
     pub incarnation: String,
-    /// An operator declared that its machine is dead.
+    /// Whether an operator has declared the drone's machine dead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// Heard from recently enough to be eligible for scheduling, and not draining, full, failing or opening a new store.
+    /// Whether the drone has a recent heartbeat, and is not draining, full, failing or opening a new store.
     pub ready: bool,
-    /// Accepts no new backends, because an operator is draining it or because it is shutting down.
+    /// Whether the drone accepts no new backends, because it is being drained or is shutting down.
     pub draining: bool,
     /// The drone is shutting down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
-    /// When its remaining backends are asked to terminate, in milliseconds of cluster time.
+    /// When the drone's remaining backends are asked to terminate, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
     /// Number of backends that have not terminated.
     pub backend_count: u64,
-    /// What it said of itself.
+    /// The labels and capacity that the drone announced.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Milliseconds of cluster time since its last heartbeat; absent until the first heartbeat of this incarnation.
+    /// Milliseconds of cluster time since the drone's last heartbeat; absent until this incarnation sends
+    /// one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_age_ms: Option<u64>,
-    /// How much faster its clock runs than that of the controller it is connected to, in parts per million; absent until
+    /// How much faster the drone's clock runs than its controller's, in parts per million; absent until
     /// measured. Leases allow for 5 %.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_error_ppm: Option<i32>,
-    /// Version reported in its handshake.
+    /// The version reported in the drone's handshake.
     pub version: String,
     /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// Why backends would not work on it. It then gets one only if no other drone can take it, and none if its clock is wrong.
-    /// A problem with its store affects only keys with files.
+    /// Why backends would not work on this drone. It then gets a backend only if no other drone can take it,
+    /// and none if its clock is wrong. A problem with its store affects only keys with files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The templates and programs that failed to start on it and worked elsewhere, in human-readable form.
+    /// The templates and programs that failed to start on this drone but worked elsewhere, in human-readable
+    /// form.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub demotions: Vec<String>,
-    /// The memory for its backends, in bytes; absent if it has not reported that.
+    /// The memory available to the drone's backends, in bytes; absent if not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_bytes: Option<u64>,
-    /// The sum of the memory limits of its backends, in bytes.
+    /// The sum of the memory limits of the drone's backends, in bytes.
     #[serde(default)]
     pub declared_memory_bytes: u64,
-    /// Whether it measures memory pressure.
+    /// Whether the drone reports that it is under memory pressure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub short_of_memory: bool,
-    /// Whether it runs with `--isolate-backends`.
+    /// Whether the drone runs with `--isolate-backends`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
-    /// Number of keys whose backends have ended on it, and whose files it has still to save; absent if it has no store for files.
+    /// The number of keys whose backends have terminated on this drone but whose files are not saved yet;
+    /// absent if the drone has no store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unsaved_files: Option<u64>,
 }
 
-/// One page of a listing.
+/// One page of drones.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DronePage {
-    /// The rows.
+    /// The drones on this page.
     pub drones: Vec<DroneInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]

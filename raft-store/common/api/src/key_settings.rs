@@ -22,7 +22,7 @@ pub fn check_variable(field: &'static str, name: &str) -> Result<(), FieldError>
     if is_valid {
         return Ok(());
     }
-    // What follows `=` may be a secret.
+    // Show only the text before `=`, because the value may be a secret.
     let shown = name.split('=').next().unwrap_or_default();
     let problem = format!(
         "has the name {shown:.64?}; a variable's name has up to {VARIABLE_BYTES_MAX} letters, digits and '_', and begins with no digit"
@@ -30,7 +30,7 @@ pub fn check_variable(field: &'static str, name: &str) -> Result<(), FieldError>
     Err(FieldError::new(field, problem))
 }
 
-/// Whether this can be a key's host name: a DNS name with a dot, in lower case, and not an IP address.
+/// Returns whether `host` is valid for a key: a lower-case DNS name with a dot, and not an IP address.
 pub fn is_host_name(host: &str) -> bool {
     host.len() <= HOST_BYTES_MAX
         && host.rsplit_once('.').is_some_and(|(_, top)| !top.bytes().all(|byte| byte.is_ascii_digit()))
@@ -38,9 +38,8 @@ pub fn is_host_name(host: &str) -> bool {
         && !host.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// Whether a host name is that of a cluster or of one of its subdomains, where `/TOKEN/` URLs work. Both are
-/// without a port. Names below `localhost` are the only ones that need no DNS, so there the deeper ones are
-/// left to keys.
+/// Returns whether `host` is `cluster` or a subdomain of it, where `/TOKEN/` URLs work. Neither has a port.
+/// Under `localhost` only one level counts, which leaves keys some names that need no DNS.
 pub fn belongs_to_cluster(host: &str, cluster: &str) -> bool {
     let Some(before) = host.strip_suffix(cluster) else { return false };
     before.is_empty()
@@ -59,13 +58,13 @@ pub struct ChangeKeyEnv {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The variables to set. `null` removes one, and those that are not named stay.
+    /// The variables to set. `null` removes a variable, and unlisted variables are unchanged.
     #[schema(value_type = schemas::KeyVariables)]
     pub env: BTreeMap<String, Option<String>>,
 }
 
 impl ChangeKeyEnv {
-    /// Changes nothing of the key of this name in the default namespace.
+    /// Creates an empty change for the key `name` in the default namespace.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), ..Self::default() }
     }
@@ -112,23 +111,24 @@ pub struct KeyHost {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The tag with which it is acquired.
+    /// The tag with which the key is acquired.
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
     /// The template that a request starts.
     #[schema(value_type = schemas::TemplateName)]
     pub template: String,
-    /// Whether requests need no token. Otherwise they need that of a key URL.
+    /// Whether requests need no token. If false, they need a key URL token.
     #[serde(default)]
     pub public: bool,
-    /// In listings, the certificate that covers the name. Absent if proxies have only their own file for it.
+    /// In listings, the certificate that covers the name. Absent if proxies have only their own certificate
+    /// file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateInfo>,
 }
 
 impl KeyHost {
-    /// A host that needs a token, for the key of this name in the default namespace.
+    /// Creates a host that requires a token, for the key `name` in the default namespace.
     pub fn new(host: impl Into<String>, name: impl Into<String>, template: impl Into<String>) -> Self {
         Self { host: host.into(), name: name.into(), template: template.into(), ..Self::default() }
     }
@@ -144,14 +144,14 @@ impl KeyHost {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct HostPage {
-    /// The rows.
+    /// The host names on this page.
     pub hosts: Vec<KeyHost>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
 
-/// A key that is held, or of which anything is stored.
+/// A key that is held, or for which the cluster stores any data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KnownKey {
@@ -159,28 +159,28 @@ pub struct KnownKey {
     pub name: String,
     /// The key's namespace.
     pub namespace: String,
-    /// The id of the backend, or the name of the program, that holds it. Absent while it sleeps.
+    /// The id of the backend, or the name of the program, that holds the key. Absent while the key is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// The template that it is kept with.
+    /// For a kept key, the template that it is started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
-    /// Whether its starts are suspended.
+    /// Whether starts of the key are suspended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
-    /// Why its last backend has failed to start, in human-readable form. Absent while it is held.
+    /// Why the key's last backend failed to start, in human-readable form. Absent while the key is held.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// The size of its last save, in bytes. Absent if it has no files.
+    /// The size of the key's last save, in bytes. Absent if it has no files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// Its alarm.
+    /// The key's alarm.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<AlarmInfo>,
-    /// Its host names.
+    /// The key's host names.
     #[serde(default)]
     pub hosts: Vec<String>,
-    /// The names of its variables.
+    /// The names of the key's variables.
     #[serde(default)]
     pub env: Vec<String>,
 }
@@ -189,7 +189,7 @@ pub struct KnownKey {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KnownKeyPage {
-    /// The rows.
+    /// The keys on this page.
     pub keys: Vec<KnownKey>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]

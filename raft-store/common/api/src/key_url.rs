@@ -1,4 +1,5 @@
-//! What controllers and proxies agree on about key URLs, `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`.
+//! The format of key URLs, `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`, shared by controllers and
+//! proxies.
 
 use holdfast_types::names::{check_cluster, check_subdomain};
 use holdfast_types::{FieldError, KeyConfig};
@@ -12,8 +13,8 @@ pub const TOKEN_BYTES_MAX: usize = 4000;
 /// Length of a label: 128 bits in base32.
 pub const LABEL_BYTES: usize = 26;
 
-/// A key's label, which is also its backends' `HOLDFAST_KEY_ID`: 128 bits of the SHA-256 of namespace and name, each after its
-/// length as a big-endian `u32`.
+/// Returns a key's label, which is also its backends' `HOLDFAST_KEY_ID`: 128 bits of the SHA-256 of namespace
+/// and name, each prefixed by its length as a big-endian `u32`.
 pub fn label(key: &KeyConfig) -> String {
     let mut hash = Sha256::new();
     for part in [&key.namespace, &key.name] {
@@ -23,13 +24,13 @@ pub fn label(key: &KeyConfig) -> String {
     data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16]).to_ascii_lowercase()
 }
 
-/// Whether the text has the shape of a [`label`], in any case.
+/// Returns whether `text` has the shape of a [`label`], ignoring case.
 pub fn is_label(text: &str) -> bool {
     text.len() == LABEL_BYTES
         && text.bytes().all(|byte| matches!(byte.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7'))
 }
 
-/// `HOST[:PORT]` as browsers compare it for cookies: in lower case, without the port or a final dot.
+/// Normalises `HOST[:PORT]` as browsers do for cookies: lower case, without the port or a trailing dot.
 pub fn host_name(authority: &str) -> String {
     let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     with_port.map_or(authority, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
@@ -50,33 +51,33 @@ pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldErr
     ))
 }
 
-/// Whether a request to this host is for a key, at a proxy of this cluster. The shape alone decides, so that no `/TOKEN/` URL ever
-/// works at a key's origin, whatever the proxy knows of templates.
+/// Returns whether `host` is a key URL's host at a proxy of `cluster`. Only its shape is checked, so a
+/// `/TOKEN/` URL never works at a key's origin, whichever templates the proxy knows.
 pub fn is_key_host(host: &str, cluster: &str) -> bool {
     let Some((label, domain)) = host.split_once('.') else { return false };
     is_label(label) && ![host_name(host), host_name(domain)].contains(&host_name(cluster))
 }
 
-/// What a proxy asks about the token of a key URL. Its text takes the place of the token in a
-/// [`crate::proxy::RouteInfoRequest`]. It contains slashes, which a token from a path cannot.
+/// A proxy's query about a key URL token. Its text replaces the token in a
+/// [`crate::proxy::RouteInfoRequest`], and is recognised by its slashes, which a path token cannot contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question<'a> {
-    /// What is asked for.
+    /// The kind of lookup.
     pub verb: Verb,
     /// The [`host_name`] of the request.
     pub host: &'a str,
-    /// As the client sent it. Empty if the question is which key has this host name.
+    /// The token as the client sent it. Empty to look up the key that owns `host`.
     pub token: &'a str,
 }
 
-/// What a [`Question`] asks for.
+/// The kind of lookup that a [`Question`] requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verb {
-    /// The route, for which a free key is started.
+    /// Returns the route, starting the key if it is free.
     Start,
-    /// The route, or [`crate::proxy::NoRoute::Asleep`] if that would take a start.
+    /// Returns the route, or [`crate::proxy::NoRoute::Asleep`] if the key would have to be started.
     Find,
-    /// Only whether the token is valid: [`crate::proxy::MessageToProxy::TokenValid`].
+    /// Only validates the token. The reply is [`crate::proxy::MessageToProxy::TokenValid`].
     Check,
 }
 
@@ -91,7 +92,7 @@ impl Verb {
 }
 
 impl<'a> Question<'a> {
-    /// `None` for a connection token.
+    /// Parses a question. Returns `None` if `text` is a plain connection token.
     pub fn parse(text: &'a str) -> Option<Self> {
         let (verb, rest) = text.split_once('/')?;
         let verb = [Verb::Start, Verb::Find, Verb::Check].into_iter().find(|known| known.text() == verb)?;

@@ -1,6 +1,6 @@
-//! The JSON of Holdfast's HTTP API and of its sockets, and the checks on its fields.
+//! The JSON types of Holdfast's HTTP API and sockets, and the validation of their fields.
 //!
-//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//! This crate is internal. Its items may change, unless `holdfast-client` re-exports them.
 //!
 //! ```text
 //!   CLI, clients ──ConnectRequest──▶ controller ──MessageToDrone──▶ drone
@@ -10,9 +10,9 @@
 //!
 //! Invariants:
 //!
-//! 1. JSON shapes are those of Plane 0.5.6 where Plane has them; our own fields are optional on input.
-//! 2. Sockets and responses may have unknown fields. The controller refuses an HTTP request that has one.
-//! 3. Every string from outside has a named bound in [`limits`] and a check that names the field.
+//! 1. JSON shapes follow Plane 0.5.6 where Plane has them. Holdfast's own fields are optional on input.
+//! 2. Unknown fields are ignored in socket messages and responses, but rejected in HTTP requests.
+//! 3. Every external string has a length limit in [`limits`], and its validation error names the field.
 #![warn(missing_docs)]
 
 pub mod access_tokens;

@@ -1,8 +1,8 @@
 //! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew`,
 //! `/ctrl/key/renew-round`, `/ctrl/key/release`, `/ctrl/key/withdraw` and `/ctrl/key/stop`.
 //!
-//! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from when it sent the attempt that succeeded. So a slow
-//! network can only make them early.
+//! A program measures its deadlines on its own `CLOCK_BOOTTIME`, from when it sent the successful attempt. A
+//! slow network can therefore only make them early.
 
 use crate::limits::{HOLDER_BYTES_MAX, WAIT_MS_MAX};
 use crate::schemas;
@@ -53,7 +53,7 @@ impl AcquireLock {
         Ok(key)
     }
 
-    /// How long one request waits at most, in milliseconds.
+    /// Returns the longest time that one request waits, in milliseconds.
     pub fn capped_wait_ms(&self) -> u64 {
         self.wait_ms.unwrap_or(0).min(WAIT_MS_MAX)
     }
@@ -69,12 +69,12 @@ pub struct HeldLock {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The fencing token under which it is held.
+    /// The fencing token under which the key is held.
     pub token: u64,
 }
 
-/// The status with which the renewal of a stopped lock is refused. Its code is `RenewalPrevented`, which earlier
-/// clients understand.
+/// The HTTP status for renewing a stopped lock. The error code is `RenewalPrevented`, which older clients
+/// know.
 pub const STOPPED_STATUS: u16 = 410;
 
 /// The response to POST `/ctrl/key/release` and `/ctrl/key/withdraw`.
@@ -94,9 +94,10 @@ pub struct ReleaseLock {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The fencing token under which it is held.
+    /// The fencing token under which the key is held.
     pub token: u64,
-    /// Whether the work was ended because the key could not be renewed in time. It is counted, and shown in the lock's history.
+    /// Whether the work was aborted because the key could not be renewed in time. This is counted, and shown
+    /// in the lock's history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
 }
@@ -105,7 +106,7 @@ pub struct ReleaseLock {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LockHolders {
-    /// The last ten holders that have ended, newest first, as far as the last 65,536 events of all keys go back.
+    /// The last ten former holders, newest first. Only the last 65,536 events of all keys are searched.
     pub ended: Vec<EndedHolder>,
     /// Number of acquisitions that wait for the key, at all controllers that responded within a second.
     pub waiters: u64,
@@ -115,7 +116,7 @@ pub struct LockHolders {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct EndedHolder {
-    /// The name that it gave.
+    /// The holder's self-reported name.
     pub holder: String,
     /// The fencing token of its acquisition.
     pub token: u64,
@@ -123,13 +124,13 @@ pub struct EndedHolder {
     pub acquired_at: u64,
     /// Cluster time at which the key became free, in milliseconds.
     pub ended_at: u64,
-    /// `released`, `stopped`, `expired`, or `given_back` after a missed deadline.
+    /// How the hold ended: `released`, `stopped`, `expired`, or `given_back` after a missed deadline.
     pub end: String,
-    /// How long the cluster did not serve during the last ttl before the end, in milliseconds. Absent if the responding
-    /// controller does not know.
+    /// How long the cluster was unavailable during the hold's last ttl, in milliseconds. Absent if the
+    /// responding controller does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
-    /// The end and its likely cause, in human-readable form.
+    /// A human-readable description of how the hold ended, and the likely cause.
     pub description: String,
 }
 
@@ -143,9 +144,9 @@ pub struct StopKey {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The fencing token of the holder that is to end.
+    /// The fencing token of the holder to stop.
     pub token: u64,
-    /// How long to wait for its end, in milliseconds; by default no wait.
+    /// How long to wait for the holder to release the key, in milliseconds; by default no wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
@@ -188,7 +189,7 @@ pub struct RenewLocks {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// All keys of the round that are to stay held, at most 3,000. A key that is left out keeps its expiry.
+    /// All keys of the round to renew, at most 3,000. An omitted key keeps its current expiry.
     #[schema(max_items = 3000)]
     pub keys: Vec<NamedLock>,
 }
@@ -199,21 +200,22 @@ pub struct NamedLock {
     /// Name of the key.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// The fencing token under which it is held.
+    /// The fencing token under which the key is held.
     pub token: u64,
 }
 
 /// The outcome for each key of a round, by its token. No two keys of a cluster have the same token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewedLocks {
-    /// One entry for each ttl. No other key was renewed.
+    /// The renewed keys, grouped by ttl. No other key was renewed.
     pub renewed: Vec<SharedLease>,
-    /// Their renewal is prevented, and the old deadlines still apply.
+    /// The tokens whose renewal is prevented. Their old deadlines still apply.
     pub prevented: Vec<u64>,
-    /// Those of `prevented` that were stopped: end the work gracefully, and then release them.
+    /// The tokens in `prevented` whose holders were asked to stop: end the work gracefully, then release the
+    /// keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped: Vec<u64>,
-    /// They do not hold their keys: stop the work immediately.
+    /// The tokens that do not hold their keys: stop the work immediately.
     pub lost: Vec<u64>,
 }
 

@@ -12,10 +12,10 @@ use utoipa::ToSchema;
 
 /// Port of the API on a machine that has joined as a controller.
 pub const API_PORT: u16 = 7101;
-/// Port on which such a machine replicates.
+/// Port for Raft replication on a controller's machine.
 pub const PEER_PORT: u16 = 7201;
-/// The domain of a cluster that was given none. No public name ends in `.internal`. Programs of every version
-/// treat it as any other domain, so `holdfast machines set-domain` replaces it without a restart.
+/// The default domain of a cluster; no public name ends in `.internal`. Every version treats it as an
+/// ordinary domain, so `holdfast machines set-domain` can replace it without a restart.
 pub const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
 /// How long a join token can be valid, in milliseconds: up to a year.
 pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 * 1000;
@@ -23,10 +23,10 @@ pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 *
 pub const JOIN_TOKEN_CONTROLLERS: RangeInclusive<u32> = 1..=8;
 /// Length of a seed and of a probe's greeting: 32 bytes in hexadecimal.
 pub const SEED_LENGTH: usize = 64;
-/// Most ports that one check probes.
+/// Maximum number of ports that one check probes.
 pub const PROBED_PORTS_MAX: usize = 4;
-/// Raised by each release that adds a field to [`SharedSettings`]. A program of a lower level drops that
-/// field, so a machine fetches the settings again after its upgrade.
+/// The schema version of [`SharedSettings`], raised with each new field. An older program drops such a field,
+/// so a machine fetches the settings again after an upgrade.
 pub const SETTINGS_LEVEL: u32 = 1;
 
 /// POST `/ctrl/join-tokens`.
@@ -50,12 +50,12 @@ pub struct CreateJoinToken {
 }
 
 impl CreateJoinToken {
-    /// A token that admits one controller, if its roles include that one.
+    /// Creates a request for a join token. If `roles` includes `controller`, it admits one controller.
     pub fn new(name: impl Into<String>, roles: BTreeSet<MachineRole>, expires_in_ms: u64) -> Self {
         Self { name: name.into(), roles, controllers: None, expires_in_ms }
     }
 
-    /// How many controllers it admits.
+    /// Returns how many controllers the token admits.
     pub fn controllers(&self) -> u32 {
         self.controllers.unwrap_or(self.roles.contains(&MachineRole::Controller).into())
     }
@@ -85,7 +85,7 @@ impl CreateJoinToken {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct JoinTokenInfo {
-    /// Its name.
+    /// The join token's name.
     pub name: String,
     /// The roles that machines may take.
     pub roles: BTreeSet<MachineRole>,
@@ -101,7 +101,7 @@ pub struct JoinTokenInfo {
 pub struct CreatedJoinToken {
     /// The argument of `holdfast join`: the controllers' addresses, the fingerprint of their CA, and a secret. It is shown only here.
     pub token: String,
-    /// The rest.
+    /// The join token's name, roles and lifetime.
     #[serde(flatten)]
     pub info: JoinTokenInfo,
 }
@@ -109,7 +109,7 @@ pub struct CreatedJoinToken {
 /// All join tokens that have not expired.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinTokenList {
-    /// Sorted by name.
+    /// The join tokens, sorted by name.
     pub join_tokens: Vec<JoinTokenInfo>,
 }
 
@@ -117,48 +117,48 @@ pub struct JoinTokenList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct MachineInfo {
-    /// Its name.
+    /// The machine's name.
     pub name: String,
-    /// The IP address with which it has joined.
+    /// The IP address with which the machine joined.
     pub address: String,
-    /// The programs that it runs.
+    /// The programs that the machine runs.
     pub roles: BTreeSet<MachineRole>,
-    /// Name of the join token that admitted it.
+    /// The name of the join token that admitted the machine.
     pub join_token: String,
-    /// Cluster time in milliseconds.
+    /// When the machine joined, in milliseconds of cluster time.
     pub joined_at: u64,
-    /// Member id of its controller; absent if it has none, or if that is not a member.
+    /// The member id of the machine's controller; absent if it runs no controller that is a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<u64>,
-    /// The `state` of its drone, as in the list of drones; absent if no such drone has registered.
+    /// The `state` of the machine's drone, as in the list of drones; absent if no such drone has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone_state: Option<String>,
-    /// Why its drone gets no backends, or none with files.
+    /// Why the machine's drone gets no backends, or none with files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone_problem: Option<String>,
-    /// What is wrong with the machine, as the verdict on the cluster's health says it.
+    /// The machine's problems, worded as in the cluster's health report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
-    /// Its last report to the responding controller; absent if there is no recent one.
+    /// The machine's last report to the responding controller; absent if there is no recent one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<MachineReport>,
 }
 
-/// POST `/machine/report`: what a machine has found out about itself.
+/// POST `/machine/report`: a machine's report on its own state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct MachineReport {
-    /// The version of the shared settings that it has written.
+    /// The version of the shared settings that the machine has written to disk.
     pub settings: SettingsVersion,
-    /// Says which of the shared settings its version knows. It grows with each release that adds one.
+    /// The schema version of the shared settings that the machine supports. Each new setting raises it.
     pub settings_level: u32,
-    /// Whether its programs use those settings.
+    /// Whether the machine's programs are running with those settings.
     pub is_applied: bool,
-    /// The results of its own checks.
+    /// The problems found by the machine's self-checks.
     pub problems: Vec<String>,
-    /// The cluster's domains that the certificate of its proxy does not cover.
+    /// The cluster's domains that the certificate of the machine's proxy does not cover.
     pub missing_domains: Vec<String>,
-    /// The `IP:PORT` at which its proxy serves HTTPS.
+    /// The `IP:PORT` at which the machine's proxy serves HTTPS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_address: Option<String>,
 }
@@ -170,51 +170,51 @@ pub struct ReportReceipt {
     pub settings: SettingsVersion,
     /// When the next report is due, in milliseconds.
     pub next_in_ms: u64,
-    /// The longest ttl of a key, in milliseconds. A restore must wait that long, also if its backup is older.
+    /// The longest ttl of a key, in milliseconds. A restore must wait that long, even from an older backup.
     pub max_ttl_ms: u64,
 }
 
-/// Tells versions of the shared settings apart. The greatest one spreads to all machines.
+/// A version of the shared settings. The highest version propagates to all machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 pub struct SettingsVersion {
     /// How many changes were made since `holdfast init`.
     pub number: u32,
-    /// Random. It decides between two changes that were made at the same time.
+    /// A random number that orders two concurrent changes.
     pub tie_breaker: u32,
 }
 
 /// All machines.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct MachineList {
-    /// Sorted by name.
+    /// The machines, sorted by name.
     pub machines: Vec<MachineInfo>,
 }
 
-/// Where a member of the cluster is reached.
+/// The addresses of a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ControllerAddresses {
-    /// Its API.
+    /// The URL of the member's API.
     pub url: String,
-    /// Its peer address.
+    /// The member's peer address.
     pub peer_addr: String,
-    /// Whether its machine also runs a proxy, and so must reach backends.
+    /// Whether the member's machine also runs a proxy, and so must reach backends.
     pub has_proxy: bool,
 }
 
-/// GET `/machine/join`: what a machine must know before it joins.
+/// GET `/machine/join`: the information that a machine needs before it joins.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinTerms {
     /// The join token of the request.
     pub token: JoinTokenInfo,
-    /// The members.
+    /// The cluster's controllers.
     pub controllers: Vec<ControllerAddresses>,
     /// URL of the store for keys' files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
-    /// Whether its drone must be able to isolate backends.
+    /// Whether the joining machine's drone must be able to isolate backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub isolates_backends: bool,
-    /// Whether its proxy needs ports 80 and 53, because the cluster orders certificates.
+    /// Whether the joining machine's proxy needs ports 80 and 53, because the cluster orders certificates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub orders_certificates: bool,
 }
@@ -222,16 +222,17 @@ pub struct JoinTerms {
 /// POST `/machine/join`.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinRequest {
-    /// A random secret of the machine, from which both sides derive its tokens. A request with the same seed is a repetition.
+    /// The machine's random secret, from which both sides derive its tokens. A request with the same seed is
+    /// a retry.
     #[schema(pattern = "^[0-9a-f]{64}$")]
     pub seed: String,
     /// A unique name. The machine's drone is called `dr-NAME`.
     #[schema(pattern = "^[a-z0-9-]{1,42}$")]
     pub name: String,
-    /// The IP address at which other machines reach it.
+    /// The IP address at which other machines reach this machine.
     #[schema(value_type = String)]
     pub address: IpAddr,
-    /// The programs that it will run.
+    /// The programs that the machine will run.
     #[schema(min_items = 1)]
     pub roles: BTreeSet<MachineRole>,
 }
@@ -251,10 +252,10 @@ impl JoinRequest {
 pub struct JoinCheck {
     /// The request that the machine intends to make.
     pub join: JoinRequest,
-    /// Ports at its address to which the controller connects. It sends nothing there.
+    /// The machine's ports that the controller should probe. It only connects and reads.
     #[schema(max_items = 4)]
     pub ports: Vec<u16>,
-    /// What the machine sends to whoever connects.
+    /// The text that the machine sends on each of those ports, to identify itself.
     #[schema(pattern = "^[0-9a-f]{64}$")]
     pub greeting: String,
 }
@@ -270,20 +271,21 @@ impl JoinCheck {
     }
 }
 
-/// The machine would be admitted.
+/// The response to POST `/machine/check` if the machine would be admitted.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinChecked {
     /// The ports from which the greeting did not arrive.
     pub unreachable_ports: Vec<u16>,
 }
 
-/// What holds for all machines. It is kept in a file on controllers' machines, never in the log.
+/// Settings that apply to all machines. They are stored in a file on the controllers' machines, never in the
+/// log.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SharedSettings {
-    /// Raised by each change.
+    /// The version of the settings, which each change raises.
     #[serde(default)]
     pub version: SettingsVersion,
-    /// New URLs are under this domain.
+    /// The domain under which new URLs are issued.
     pub domain: String,
     /// Every domain that the cluster has had or is about to get, oldest first. Empty while it has only had
     /// one.
@@ -294,20 +296,20 @@ pub struct SharedSettings {
     /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
-    /// The stores that `holdfast files move` has left. A drone that still has one of them is switched to
+    /// The stores that `holdfast files move` has moved away from. A drone that still uses one is switched to
     /// `files_store`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_stores: BTreeSet<String>,
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub store_variables: BTreeMap<String, String>,
-    /// The CAs by which the store is verified, in PEM; by default those of each machine.
+    /// The CAs that verify the store's certificate, in PEM; by default each machine's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_ca: Option<String>,
-    /// The number of the version in which the store's credentials were last replaced.
+    /// The settings version in which the store's credentials were last replaced.
     #[serde(default)]
     pub store_rotated_in: u32,
-    /// Where the hourly backup of keys' files goes. Only a controller's machine gets it.
+    /// The target of the hourly backup of keys' files. Only a controller's machine receives it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_backup: Option<BackupStore>,
     /// Whether drones isolate backends; absent if that was never chosen for the whole cluster.
@@ -323,44 +325,45 @@ pub struct IsolationSettings {
     pub is_on: bool,
     /// Networks in CIDR notation that reach backends' ports without a proxy.
     pub allow_inbound: Vec<String>,
-    /// The number of the version in which this was last set.
+    /// The settings version in which isolation was last set.
     pub set_in: u32,
 }
 
 /// The store that `holdfast init --files-backup` names.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BackupStore {
-    /// Its URL.
+    /// The backup store's URL.
     pub url: String,
-    /// Its `AWS_*` variables.
+    /// The backup store's `AWS_*` variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, String>,
-    /// The CAs by which it is verified, in PEM; by default those of each machine.
+    /// The CAs that verify the backup store's certificate, in PEM; by default each machine's own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
-    /// The number of the version in which its credentials were last replaced.
+    /// The settings version in which the backup store's credentials were last replaced.
     #[serde(default)]
     pub rotated_in: u32,
 }
 
 impl SharedSettings {
-    /// The cluster's name. A change of domain keeps it, since drones, templates and backends refer to it.
+    /// Returns the cluster's name. It survives a domain change, since drones, templates and backends refer to
+    /// it.
     pub fn cluster(&self) -> String {
         connect_host(self.all_domains.first().unwrap_or(&self.domain))
     }
 
-    /// The domains that are served, the current one first.
+    /// Returns the served domains, the current one first.
     pub fn domains(&self) -> Vec<String> {
         let others = self.all_domains.iter().filter(|domain| **domain != self.domain);
         std::iter::once(&self.domain).chain(others).cloned().collect()
     }
 
-    /// Whether the controllers keep the files.
+    /// Returns whether the controllers themselves store the keys' files.
     pub fn has_built_in_store(&self) -> bool {
         self.files_store.as_deref().is_some_and(is_cluster_store)
     }
 
-    /// Whether the drone of a machine that joins isolates backends, unless its operator chooses otherwise.
+    /// Returns whether a joining machine's drone isolates backends by default.
     pub fn isolates_backends(&self) -> bool {
         self.isolation.as_ref().is_none_or(|isolation| isolation.is_on)
     }
@@ -381,9 +384,9 @@ impl SharedSettings {
 /// A certificate authority.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct CaFiles {
-    /// Its certificate, in PEM. During a rotation that of the next or the previous CA follows.
+    /// The CA's certificate, in PEM. During a rotation, the next or previous CA's certificate follows it.
     pub certificate: String,
-    /// Its private key, in PEM, followed by that of the next CA.
+    /// The CA's private key, in PEM. During a rotation, the next CA's key follows it.
     pub key: String,
 }
 
@@ -392,23 +395,24 @@ pub struct CaFiles {
 pub struct ClusterCas {
     /// Signs the certificates of controllers' APIs.
     pub api: CaFiles,
-    /// Signs those that controllers show each other.
+    /// Signs the certificates that controllers present to each other.
     pub peer: CaFiles,
-    /// Signs those of proxies, and can sign only names under the cluster's domains.
+    /// Signs the proxies' certificates. It is constrained to names under the cluster's domains.
     pub proxy: CaFiles,
 }
 
-/// What a machine gets when it joins, and after each change.
+/// The settings and CAs that a machine receives when it joins, and after each change.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct Joined {
-    /// What it needs for its settings files.
+    /// The shared settings, from which the machine writes its settings files.
     pub settings: SharedSettings,
     /// Certificates of the proxies' CAs, in PEM. The first one signs.
     pub proxy_ca: String,
-    /// The same for the API.
+    /// Certificates of the API's CAs, in PEM. The first one signs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_ca: Option<String>,
-    /// Only for a controller, which signs its own certificates and admits other machines.
+    /// The CAs with their private keys. Only a controller gets them, to sign its own certificates and admit
+    /// machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cas: Option<ClusterCas>,
 }
@@ -416,7 +420,7 @@ pub struct Joined {
 /// GET `/machine/self`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct MachineStatus {
-    /// The machine whose token the request has.
+    /// The machine whose token authenticated the request.
     pub machine: MachineInfo,
     /// The URLs of the members.
     pub controllers: Vec<String>,
@@ -425,7 +429,7 @@ pub struct MachineStatus {
 /// POST `/machine/certificate`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct CertificateRequest {
-    /// An uncompressed point on the curve P-256, in hexadecimal.
+    /// The proxy's public key: an uncompressed P-256 point, in hexadecimal.
     #[schema(pattern = "^04[0-9a-f]{128}$")]
     pub public_key: String,
 }
@@ -437,7 +441,7 @@ pub struct SignedCertificate {
     pub chain: String,
 }
 
-/// The host in the URLs of connects under a domain.
+/// Returns the host name used in connect URLs under `domain`.
 pub fn connect_host(domain: &str) -> String {
     format!("connect.{domain}")
 }

@@ -4,7 +4,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::error::Category;
 
-/// Why a message can't be read, for the log. Unlike serde's error, it never quotes a token or a password.
+/// A JSON parse error that is safe to log. Unlike serde's error, it never quotes a token or a password.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{category:?} error at column {column} of {bytes} bytes")]
 pub struct Garbled {
@@ -13,7 +13,7 @@ pub struct Garbled {
     bytes: usize,
 }
 
-/// Reads a message that may hold secrets.
+/// Parses a message that may hold secrets.
 pub fn read<M: DeserializeOwned>(text: &str) -> Result<M, Garbled> {
     serde_json::from_str(text).map_err(|error| Garbled {
         category: error.classify(),
@@ -22,8 +22,8 @@ pub fn read<M: DeserializeOwned>(text: &str) -> Result<M, Garbled> {
     })
 }
 
-/// The text of an error without the string that it quotes. A string in place of an object or a list may be that object encoded
-/// once more, or a command line, with all of its secrets.
+/// Formats `error` without the string that it quotes. A string in place of an object or list may be
+/// double-encoded JSON or a command line, and so may contain secrets.
 pub fn without_string(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let parts = text.split_once(": string \"").zip(text.rsplit_once("\", expected "));
@@ -33,8 +33,8 @@ pub fn without_string(error: &serde_json::Error) -> String {
     }
 }
 
-/// Replaces the arguments of a command by `null`, and keeps its program. That ends at a space or `=`, since a whole command line or
-/// an assignment is often given in its place by mistake.
+/// Redacts a command's arguments to `null`. The program is cut at a space or `=`, since users often put a
+/// whole command line or an assignment there by mistake.
 pub fn hide_arguments(command: &mut Value) {
     let first = command.get(0).and_then(Value::as_str);
     let program = first.and_then(|first| first.split(|c: char| c.is_whitespace() || c == '=').next());

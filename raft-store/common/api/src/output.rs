@@ -1,26 +1,26 @@
-//! What controllers read from drones as text: a key's output of the last week, and a backend's last probe
-//! and slow files.
+//! Text that controllers read from drones: a key's archived output, and a backend's last probe and slow
+//! files.
 
 use holdfast_types::KeyConfig;
 pub use holdfast_types::run_options::Provenance;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How long a drone's archive has the output of a backend that has ended, in milliseconds.
+/// How long a drone archives the output of a terminated backend, in milliseconds.
 pub const OUTPUT_KEEP_MS: u64 = 7 * 24 * 60 * 60 * 1000;
-/// Most lines that can be read of one backend. A drone looks for them in the last MiB.
+/// Maximum number of lines that can be read from one backend. A drone searches only the last MiB.
 pub const TAIL_MAX: usize = 10_000;
-/// Most backends that are listed for one key.
+/// Maximum number of backends listed for one key.
 pub const KEY_OUTPUTS_MAX: usize = 1024;
 
-/// What a [`crate::drone::ReadLogs`] reads in place of a backend's output.
+/// A source that [`crate::drone::ReadLogs`] can read instead of a backend's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TextSource {
-    /// One [`ArchivedBackend`] in JSON on each line.
+    /// The index of the archive, with one [`ArchivedBackend`] in JSON per line.
     ArchiveIndex(ArchiveScope),
     /// The archived output of one backend.
     Archived {
-        /// The backend must be within it.
+        /// The scope that must include the backend.
         scope: ArchiveScope,
         /// The backend's fencing token.
         token: u64,
@@ -36,16 +36,16 @@ pub enum TextSource {
 pub struct ArchiveScope {
     /// The key, whose tag does not matter.
     pub key: KeyConfig,
-    /// The drone may have served another cluster before, with keys of the same names.
+    /// The cluster's id. The drone may earlier have served another cluster with the same key names.
     pub cluster_id: String,
     /// Backends with a lower fencing token belong to a deleted key of the same name.
     pub token_min: u64,
-    /// The templates that the caller is restricted to, if it is.
+    /// The templates that the caller is restricted to, if any.
     pub templates: Option<Vec<String>>,
 }
 
 impl ArchiveScope {
-    /// Whether it includes this backend of its key.
+    /// Returns whether the scope includes the key's backend with this `token` and `provenance`.
     pub fn includes(&self, token: u64, provenance: &Provenance) -> bool {
         let has_template = |only: &Vec<String>| provenance.template.iter().any(|name| only.contains(name));
         token >= self.token_min
@@ -57,11 +57,11 @@ impl ArchiveScope {
 /// A line of [`TextSource::ArchiveIndex`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivedBackend {
-    /// Its id.
+    /// The backend's id.
     pub backend: String,
-    /// Its fencing token.
+    /// The backend's fencing token.
     pub token: u64,
-    /// Time since its end, in milliseconds.
+    /// Milliseconds since the backend terminated.
     pub ended_ago_ms: u64,
 }
 
@@ -69,7 +69,7 @@ pub struct ArchivedBackend {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyOutputs {
-    /// The last 1,024, oldest first.
+    /// The key's last 1,024 backends, oldest first.
     pub outputs: Vec<KeyOutput>,
     /// How many drones could not be searched: they are down, busy, or Plane's.
     pub unsearched_drones: usize,
@@ -81,11 +81,11 @@ pub struct KeyOutputs {
 pub struct KeyOutput {
     /// The backend's id.
     pub backend: String,
-    /// The name of its drone.
+    /// The name of the backend's drone.
     pub drone: String,
-    /// Its fencing token.
+    /// The backend's fencing token.
     pub fencing_token: u64,
-    /// Time since its end, in milliseconds. Absent while it runs.
+    /// Milliseconds since the backend terminated. Absent while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ago_ms: Option<u64>,
     /// The `archive` for GET `/ctrl/key/output`. If absent, read `/ctrl/b/{backend}/logs` instead.
@@ -97,8 +97,8 @@ pub struct KeyOutput {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LastProbe {
-    /// The result and the age of its last readiness or liveness probe, in human-readable form. Absent if it
-    /// has had none, has terminated, or its drone does not tell.
+    /// The result and age of the backend's last readiness or liveness probe, in human-readable form. Absent
+    /// if it was never probed, has terminated, or its drone does not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_probe: Option<String>,
 }
@@ -107,8 +107,8 @@ pub struct LastProbe {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SlowFiles {
-    /// The large files that its last save had to read in full, in human-readable form. Absent if there were
-    /// none, it has terminated, or its drone does not tell.
+    /// The large files that the backend's last save had to read in full, in human-readable form. Absent if
+    /// there were none, it has terminated, or its drone does not report this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slow_files: Option<String>,
 }

@@ -1,5 +1,5 @@
-//! Messages on the proxy socket and on the DNS socket: text frames of JSON, the handshake first, then externally tagged
-//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers.
+//! Messages on the proxy and DNS sockets: JSON text frames, first the handshake and then externally tagged
+//! messages. Plane's proxies and DNS servers use the same protocol; "Extension" marks Holdfast's additions.
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
@@ -13,9 +13,9 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Most tokens whose routes one of our proxies awaits at once. A controller looks up as many for it.
+/// Maximum number of route lookups that one proxy may have outstanding at a controller.
 pub const ROUTES_AWAITED_MAX: usize = 20_000;
-/// Most holders in one [`MessageFromProxy::InUse`].
+/// Maximum number of holders in one [`MessageFromProxy::InUse`].
 pub const HOLDERS_MAX: usize = 256;
 /// The longest [`SaveRequest::timeout_ms`] that a controller honours.
 pub const SAVE_TIMEOUT_MS_MAX: u64 = 300_000;
@@ -27,69 +27,71 @@ pub struct ProxyHandshake {
     pub version: VersionInfo,
     /// The name of the proxy or DNS server.
     pub name: String,
-    /// Ours: the proxy supports [`RouteInfo::save_token`]. Other proxies get no route that has one.
+    /// Extension: the proxy supports [`RouteInfo::save_token`]. Other proxies get no route that has one.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves: bool,
-    /// Ours: the proxy supports [`RouteInfo::saves_always`]. Other proxies get no route with that flag.
+    /// Extension: the proxy supports [`RouteInfo::saves_always`]. Other proxies get no route with that flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Ours: the proxy knows [`MessageToProxy::ProbeControllers`] and [`MessageToProxy::TryTestPorts`].
+    /// Extension: the proxy supports [`MessageToProxy::ProbeControllers`] and
+    /// [`MessageToProxy::TryTestPorts`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
-    /// Ours: where the proxy serves visitors.
+    /// Extension: the address at which the proxy serves visitors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub listen: Option<SocketAddr>,
-    /// Ours: the addresses of its machine, from which drones must admit it to isolated backends.
+    /// Extension: the proxy machine's addresses, which drones must allow to reach isolated backends.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub interfaces: BTreeSet<IpAddr>,
-    /// Ours: the proxy serves HTTPS, and wants [`MessageToProxy::Certificates`].
+    /// Extension: the proxy serves HTTPS, and subscribes to [`MessageToProxy::Certificates`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
-    /// Ours: the last [`CertificateUpdate::cursor`] that this process has applied.
+    /// Extension: the last [`CertificateUpdate::cursor`] that this process has applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificates_cursor: Option<String>,
 }
 
-/// From the proxy.
+/// A message from a proxy to a controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageFromProxy {
-    /// Asks where a connection token leads. The answer comes once the backend is ready.
+    /// Requests the route for a connection token. The response comes once the backend is ready.
     RouteInfoRequest(RouteInfoRequest),
-    /// The backend of this name is in use. Sent every few seconds for each such backend.
+    /// Reports that the named backend is in use. Sent every few seconds for each such backend.
     KeepAlive(String),
-    /// About the certificate of the cluster's domain.
+    /// A request for ordering the certificate of the cluster's domain.
     CertManagerRequest(CertManagerRequest),
-    /// Ours: asks for a save of all that a backend has written so far.
+    /// Extension: requests a save of everything that a backend has written so far.
     SaveRequest(SaveRequest),
-    /// Ours: these have open connections, or routes that may still be used. Sent every few seconds, and only to a controller that
-    /// has announced `closes`. The controller responds with [`MessageToProxy::Close`] if there is anything to close.
+    /// Extension: the token holders with open connections or cached routes. Sent every few seconds if the
+    /// controller announced `closes`. It responds with [`MessageToProxy::Close`] if any were revoked.
     InUse(Vec<TokenHolder>),
-    /// Ours: the response to [`MessageToProxy::ProbeControllers`], and to any earlier one.
+    /// Extension: the response to [`MessageToProxy::ProbeControllers`], which also covers earlier probes.
     Reach(Numbered<Vec<UrlProbe>>),
-    /// Ours: replaces [`ProxyHandshake::interfaces`].
+    /// Extension: replaces [`ProxyHandshake::interfaces`].
     Interfaces(BTreeSet<IpAddr>),
-    /// Ours: replaces the last such report. Sent only to a controller that has announced `undelivered`.
+    /// Extension: replaces the proxy's list of delivery failures. The controller must announce `undelivered`.
     Undelivered(Vec<DeliveryFailure>),
-    /// Ours: for each address of [`MessageToProxy::TryTestPorts`], the error if there was one.
+    /// Extension: the error, if any, for each address of [`MessageToProxy::TryTestPorts`].
     TestPortsTried(Numbered<Vec<Option<String>>>),
-    /// Ours: the response to each [`MessageToProxy::Certificates`]. After the first, also sent on a change.
+    /// Extension: the response to each [`MessageToProxy::Certificates`]. After the first, also sent on a
+    /// change.
     Certificates(CertificateReport),
 }
 
-/// Who has got a token, and when. A revocation is judged by this, without the token itself.
+/// Records to whom and when a token was issued, so that revocation can be checked without the token.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TokenHolder {
     /// The backend that the token leads to.
     pub backend: String,
-    /// The user to whom it was issued.
+    /// The user to whom the token was issued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Identifies the access token that asked for it.
+    /// Identifies the access token that requested the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
-    /// The log index as of which it was issued.
+    /// The log index at which the token was issued.
     pub issued_index: u64,
-    /// Whether the token is a key URL's, which the revocation of its issuer voids too.
+    /// Whether this is a key URL token, which is also invalidated when its issuer is revoked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_key_url: bool,
 }
@@ -101,7 +103,7 @@ pub struct SaveRequest {
     pub id: u64,
     /// The backend, which must belong to the proxy's cluster.
     pub backend: String,
-    /// From its route. It tells the backend from a later one with the same id.
+    /// The route's `save_token`, which distinguishes the backend from a later one with the same id.
     pub save_token: u64,
     /// How long the controller keeps trying, in milliseconds.
     pub timeout_ms: u64,
@@ -124,11 +126,11 @@ pub enum CertManagerRequest {
         /// Value of the TXT record.
         txt_value: String,
     },
-    /// Gives the right back, so that another proxy gets it without waiting.
+    /// Releases the certificate lease, so that another proxy need not wait for it to expire.
     ReleaseCertLease,
 }
 
-/// To the proxy.
+/// A message from a controller to a proxy.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum MessageToProxy {
     /// Answer to [`MessageFromProxy::RouteInfoRequest`].
@@ -137,20 +139,20 @@ pub enum MessageToProxy {
         token: String,
         /// `null` if the token is unknown or revoked, or if its backend is ending or has ended.
         route_info: Option<Box<RouteInfo>>,
-        /// Ours: why `route_info` is `null`.
+        /// Extension: why `route_info` is `null`.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<NoRoute>,
     },
     /// Answer to [`MessageFromProxy::CertManagerRequest`].
     CertManagerResponse(CertManagerResponse),
-    /// The backend has ended: its routes lead nowhere from now on.
+    /// The backend has terminated, so its routes are invalid.
     BackendRemoved {
         /// The backend.
         backend: String,
     },
-    /// Ours: the token of a [`crate::key_url::Verb::Check`] is valid.
+    /// Extension: the token of a [`crate::key_url::Verb::Check`] is valid.
     TokenValid {
-        /// Repeats the question.
+        /// The text of the [`crate::key_url::Question`] that this answers.
         token: String,
         /// The user to whom the key URL was issued.
         user: Option<String>,
@@ -160,43 +162,45 @@ pub enum MessageToProxy {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         allowed_origins: Vec<String>,
     },
-    /// Ours: a template's backend is about to end, and should get no new requests by key URL. Sent only to proxies that have asked
-    /// about a key URL.
+    /// Extension: a template's backend is about to terminate, and should get no new key URL requests. Sent
+    /// only to proxies that have looked up a key URL.
     BackendEnding {
         /// The backend.
         backend: String,
     },
-    /// Ours: why a [`crate::key_url::Question`] has no response yet. Sent when the reason changes and when the question is repeated.
+    /// Extension: why a [`crate::key_url::Question`] is still pending. Sent when the reason changes and when
+    /// the question is repeated.
     KeyWaits {
-        /// Repeats the question.
+        /// The text of the pending [`crate::key_url::Question`].
         token: String,
-        /// What to tell a request whose time runs out.
+        /// The reason to report to a request that times out.
         reason: NoRoute,
     },
-    /// Ours: response to [`MessageFromProxy::SaveRequest`].
+    /// Extension: the response to [`MessageFromProxy::SaveRequest`].
     SaveResponse {
         /// The number of the request.
         id: u64,
-        /// Whether all that the backend wrote before the request is committed. `false` means unknown.
+        /// Whether everything that the backend wrote before the request is committed. `false` means unknown.
         saved: bool,
     },
-    /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked.
+    /// Extension: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked.
     Close(Vec<TokenHolder>),
-    /// Ours: further hosts that serve the URLs of connects after a change of the cluster's domain.
+    /// Extension: additional hosts that serve connect URLs after a change of the cluster's domain.
     ClusterAliases(Vec<String>),
-    /// Ours: sent only to a proxy that has announced `certificates`.
+    /// Extension: certificate changes, sent only to a proxy that has announced `certificates`.
     Certificates(CertificateUpdate),
-    /// Ours: asks to connect to drones' test ports, and to respond with [`MessageFromProxy::TestPortsTried`].
+    /// Extension: asks the proxy to try drones' test ports and reply with
+    /// [`MessageFromProxy::TestPortsTried`].
     TryTestPorts(Numbered<Vec<SocketAddr>>),
-    /// Ours: asks to try every known controller, and to respond with [`MessageFromProxy::Reach`].
+    /// Extension: asks the proxy to probe every known controller and reply with [`MessageFromProxy::Reach`].
     ProbeControllers {
-        /// Grows within a session.
+        /// The probe's number, which increases within a session.
         id: u64,
     },
 }
 
 impl MessageToProxy {
-    /// The token that a route response is about, even if the rest of the message cannot be read.
+    /// Extracts the token from a route response, even if the rest of the message cannot be parsed.
     pub fn answered_token(text: &str) -> Option<String> {
         #[derive(Deserialize)]
         enum Answer {
@@ -206,12 +210,12 @@ impl MessageToProxy {
     }
 }
 
-/// Where a connection token leads, and what the backend learns about its holder.
+/// The route for a connection token, and the user data that the proxy passes to the backend.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RouteInfo {
     /// The backend.
     pub backend_id: String,
-    /// Where it listens.
+    /// The address that the backend listens on.
     pub address: SocketAddr,
     /// The secret of this token; empty for a static token.
     pub secret_token: String,
@@ -223,29 +227,33 @@ pub struct RouteInfo {
     pub user_data: Option<Value>,
     /// If set, the token is valid only below this subdomain of the cluster.
     pub subdomain: Option<String>,
-    /// Ours: the ttl of the backend's key, in milliseconds. If absent, the expiry of the handshake's lease.
+    /// Extension: the ttl of the backend's key, in milliseconds. Defaults to the expiry in the handshake.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Ours: whether a route without a subdomain is refused under the cluster's subdomains, which may belong to other tenants.
+    /// Extension: whether to refuse a route without a subdomain on the cluster's subdomains, which may belong
+    /// to other tenants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
-    /// Ours: set if responses to anything but GET, HEAD and OPTIONS must wait for a [`SaveRequest`] that repeats it.
+    /// Extension: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
+    /// [`SaveRequest`] with this token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save_token: Option<u64>,
-    /// Ours: with a `save_token`, every byte from the backend must wait, also for those methods and on
-    /// upgraded connections.
+    /// Extension: with a `save_token`, all bytes from the backend must wait for a save, including on GET
+    /// requests and upgraded connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Ours: the backend's `HOLDFAST_PROXY_SECRET`, which it gets back in `x-verified-proxy-secret`.
+    /// Extension: the backend's `HOLDFAST_PROXY_SECRET`, which the proxy sends in `x-verified-proxy-secret`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
-    /// Ours: for a key URL, the origins that may frame and call it, exactly as browsers write them.
+    /// Extension: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
-    /// Ours: the [`crate::key_url::label`] of the backend's key, which owns the cookies under a connection token.
+    /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes a connection token's
+    /// cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
-    /// Ours: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.
+    /// Extension: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be
+    /// revoked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }
@@ -254,39 +262,39 @@ pub struct RouteInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoRoute {
-    /// This cluster did not issue it, or it is not the static token of a backend that is still on record.
+    /// This cluster did not issue the token, or it is a static token whose backend is not on record.
     Unknown,
-    /// Its lifetime is over, and its backend still runs.
+    /// The token has expired, but its backend still runs.
     Expired,
-    /// The token was revoked, and its backend still runs.
+    /// The token was revoked, but its backend still runs.
     Revoked,
-    /// Its backend is ending or has ended.
+    /// The token's backend is terminating or has terminated.
     Ended,
     /// The token belongs to another key's URL.
     WrongHost,
-    /// Its key is held with another tag, or is held by or kept for something else than its template.
+    /// The key is held with another tag, or is held or kept for something other than the URL's template.
     Held,
-    /// Its key is free, and an operator has suspended its starts.
+    /// The key is free, and an operator has suspended its starts.
     Suspended,
-    /// Its key's backends fail to start.
+    /// The key's backends keep failing to start.
     Failing,
-    /// Its key's new backend became ready, but has exited already. Asking again starts another.
+    /// The key's new backend became ready, but has exited already. A retry starts another.
     Exited,
-    /// No drone can take its key.
+    /// No drone can take the key.
     NoDrone,
     /// No key can be acquired: after a restore, or while the replicas' checksums differ.
     Frozen,
-    /// Its key's backend is not ready yet.
+    /// The key's backend is not ready yet.
     Starting,
-    /// Its key is held by a backend that is ending, or whose drone is silent.
+    /// The key is held by a backend that is terminating, or whose drone is unresponsive.
     Ending,
-    /// Its key's last backend has failed, and the next start follows a short back-off.
+    /// The key's last backend failed, and the next start follows a short backoff.
     BacksOff,
-    /// Its key's files are not saved yet, or the key waits for the drone that has them.
+    /// The key's files are not saved yet, or the key waits for the drone that has them.
     FilesUnavailable,
-    /// Its key is free, or its backend is ending, and the question was not to start it.
+    /// The key is free or its backend is terminating, and the lookup did not allow a start.
     Asleep,
-    /// The question had no token, and its host is a key's that is not public.
+    /// The lookup had no token, and the key's host name is not public.
     NeedsToken,
     /// A reason that a newer controller has added.
     #[serde(other)]
@@ -303,12 +311,12 @@ pub enum CertManagerResponse {
     },
     /// Answer to [`CertManagerRequest::SetTxtRecord`].
     SetTxtRecordResponse {
-        /// Whether the record is set. It is not if another proxy has the right by now.
+        /// Whether the record was set. False if another proxy has taken the certificate lease.
         accepted: bool,
     },
 }
 
-/// From a DNS server.
+/// A message from a DNS server to a controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageFromDns {
     /// Asks for the TXT record that [`CertManagerRequest::SetTxtRecord`] has set.
@@ -318,7 +326,7 @@ pub enum MessageFromDns {
     },
 }
 
-/// To a DNS server.
+/// A message from a controller to a DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MessageToDns {
     /// Answer to [`MessageFromDns::TxtRecordRequest`].

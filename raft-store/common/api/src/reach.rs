@@ -4,11 +4,11 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use utoipa::ToSchema;
 
-/// What the connected drones and proxies have found just now.
+/// The results of a fresh connectivity probe from every connected drone and proxy to the controllers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Reach {
-    /// Sorted by kind, cluster and name.
+    /// The result for each drone and proxy, sorted by kind, cluster and name.
     pub programs: Vec<ProgramReach>,
     /// Members that did not respond. Their drones and proxies are not listed.
     pub unasked: Vec<u64>,
@@ -18,22 +18,22 @@ pub struct Reach {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ProgramReach {
-    /// Whether it is a drone or a proxy.
+    /// Whether the program is a drone or a proxy.
     pub kind: ProgramKind,
-    /// The cluster that it serves.
+    /// The cluster that the program serves.
     pub cluster: String,
-    /// Its name.
+    /// The program's name.
     pub name: String,
-    /// The member that has its session.
+    /// The member id of the controller that the program is connected to.
     pub controller: u64,
     /// The conclusion from `probes`.
     pub verdict: ReachVerdict,
-    /// The voters that it did not reach; empty if that is unknown.
+    /// The voters that the program could not reach; empty if unknown.
     pub missing: Vec<u64>,
     /// The reason for any verdict but `all`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// One for each URL that it knows.
+    /// One result for each controller URL that the program knows.
     pub probes: Vec<UrlProbe>,
 }
 
@@ -60,13 +60,13 @@ impl fmt::Display for ProgramKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReachVerdict {
-    /// It does, directly or through a load balancer.
+    /// The program reaches every voter, directly or through a load balancer.
     All,
-    /// It does not know some voter, or cannot connect to it.
+    /// The program does not know some voter, or cannot connect to it.
     Partial,
-    /// It depends on an address that is no member's, such as a load balancer, and saw only some voters there.
+    /// The program depends on a non-member address, such as a load balancer, and saw only some voters there.
     Indirect,
-    /// It is too old to probe, or did not reply.
+    /// The program is too old to probe, or did not reply.
     Unknown,
 }
 
@@ -76,7 +76,7 @@ pub enum ReachVerdict {
 pub struct UrlProbe {
     /// The URL, without an access token.
     pub url: String,
-    /// The members that have identified themselves there.
+    /// The members that identified themselves at this URL.
     pub members: Vec<u64>,
     /// Why no controller responded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ pub struct UrlProbe {
 }
 
 impl UrlProbe {
-    /// `found` has the members, or the problem.
+    /// Creates a result from `found`: the members that responded, or the error.
     pub fn new(url: String, found: Result<Vec<u64>, String>) -> Self {
         Self { url, problem: found.clone().err(), members: found.unwrap_or_default() }
     }

@@ -7,7 +7,7 @@ use http::HeaderMap;
 /// Longest id, in bytes. A UUID and a W3C `traceparent` fit.
 const BYTES_MAX: usize = 64;
 
-/// Checks that an id can stand in a log line as it is.
+/// Checks that `id` is safe to log without escaping.
 pub fn check(field: &'static str, id: &str) -> Result<(), FieldError> {
     let is_plain = id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:".contains(&byte));
     if is_plain && (1..=BYTES_MAX).contains(&id.len()) {
@@ -16,7 +16,7 @@ pub fn check(field: &'static str, id: &str) -> Result<(), FieldError> {
     Err(FieldError::new(field, format!("must be 1 to {BYTES_MAX} letters, digits, '-', '_', '.' or ':'")))
 }
 
-/// The id of a request. An invalid id is ignored rather than refused, since a load balancer may have set it.
+/// Returns the request's id. An invalid id is ignored, not refused, since a load balancer may have set it.
 pub fn of(headers: &HeaderMap) -> Option<&str> {
     headers.get(REQUEST_ID_HEADER)?.to_str().ok().filter(|id| check(REQUEST_ID_HEADER, id).is_ok())
 }

@@ -1,5 +1,4 @@
-//! JSON schemas for the OpenAPI document that can't be derived from the type of a field: of values with bounds, and of what is
-//! kept as plain JSON.
+//! OpenAPI schemas that can't be derived from a field's type: bounded values, and fields kept as raw JSON.
 
 pub use crate::error::ErrorJson;
 pub use crate::executable::Executable;

@@ -14,7 +14,7 @@ pub const WATCH_MS_MIN: u64 = 10_000;
 /// Time for a drone to report a failed liveness check, in milliseconds.
 const REPORT_MS: u64 = 2_000;
 
-/// How long a backend must stay ready to prove its version: long enough for its `live` check to fail.
+/// Returns how long a backend must stay ready to pass a trial: long enough for its `live` check to fail.
 pub fn watch_ms(live: Option<&LiveCheck>) -> u64 {
     let Some(live) = live else { return WATCH_MS_MIN };
     // The first probe is sent after one interval, and the last one may take another to time out.
@@ -29,7 +29,7 @@ pub struct StoredTemplate {
     /// The new version.
     #[serde(flatten)]
     pub template: TemplateInfo,
-    /// Fields that are ignored, and a `mount` that would not keep its files.
+    /// Warnings about ignored fields, and about a `mount` that would not keep its files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -38,10 +38,10 @@ pub struct StoredTemplate {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CheckedTemplate {
-    /// The configuration as it would be stored.
+    /// The configuration in the form in which it would be stored.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
-    /// Why its `mount` would not keep its files.
+    /// Warnings about a `mount` that would not keep its files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -50,19 +50,20 @@ pub struct CheckedTemplate {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TemplateHistory {
-    /// The version that starts get.
+    /// The version that new backends get.
     pub current: u64,
-    /// The last ten and those that keys with files still have, newest first. The current one is among them.
+    /// The last ten versions, plus any that keys with files still use, newest first. Includes the current
+    /// one.
     pub versions: Vec<TemplateVersionInfo>,
-    /// The trial that is under way.
+    /// The trial in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialInfo>,
-    /// The first 1,000 keys that keep another version than the current one.
+    /// The first 1,000 keys that stay on a version other than the current one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pinned_keys: Vec<PinnedKey>,
 }
 
-/// Most keys in [`TemplateHistory::pinned_keys`].
+/// Maximum number of keys in [`TemplateHistory::pinned_keys`].
 pub const PINNED_KEYS_LISTED_MAX: usize = 1_000;
 
 /// POST `/ctrl/templates/{name}/unpin`.
@@ -75,19 +76,19 @@ pub struct UnpinRequest {
 }
 
 impl UnpinRequest {
-    /// The request for this key.
+    /// Creates a request to unpin `key`.
     pub fn new(key: KeyConfig) -> Self {
         Self { key }
     }
 }
 
 impl TemplateHistory {
-    /// The version with this number, unless it is too old.
+    /// Returns the given version, or `None` if it is too old to be listed.
     pub fn get(&self, version: u64) -> Option<&TemplateVersionInfo> {
         self.versions.iter().find(|stored| stored.version == version)
     }
 
-    /// The configuration of a version; `null` if it is too old.
+    /// Returns the configuration of `version`, or `null` if it is too old to be listed.
     pub fn spawn_config(&self, version: u64) -> &Value {
         static UNKNOWN: Value = Value::Null;
         self.get(version).map_or(&UNKNOWN, |stored| &stored.spawn_config)
@@ -98,29 +99,33 @@ impl TemplateHistory {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TemplateVersionInfo {
-    /// The log index at which it was stored.
+    /// The log index at which the version was stored.
     pub version: u64,
-    /// What became of it.
+    /// Whether the version was released, is on trial, was withdrawn or has failed.
     pub state: TemplateVersionState,
-    /// Cluster time in milliseconds. Absent if it was stored before the cluster kept a history.
+    /// When the version was stored, in milliseconds of cluster time. Absent if it predates the cluster's
+    /// history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_ms: Option<u64>,
-    /// It was released without a trial, and no backend has worked with its content yet.
+    /// Whether the version was released without a trial, and no backend has run it successfully yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unproven: bool,
-    /// Why it has failed, or why its first start has while no other has worked. Absent if the token is restricted to one namespace.
+    /// Why the version failed, or why its first start failed while none has succeeded. Absent if the token is
+    /// restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The backend whose failure is the `cause`. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// Its configuration. Only administrators see the values of `env`, `credentials` and unknown fields.
+    /// The version's configuration. Only administrators see the values of `env`, `credentials` and unknown
+    /// fields.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
 }
 
-/// What became of a version: it is or was the current one (`released`), one backend at a time tries it (`on_trial`), its trial
-/// was cancelled (`withdrawn`), or it failed its trial or was rolled back as broken (`failed`).
+/// The state of a version: it is or was the current one (`released`), one backend at a time tries it
+/// (`on_trial`), its trial was cancelled (`withdrawn`), or it failed its trial or was rolled back as broken
+/// (`failed`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -138,10 +143,11 @@ pub enum TemplateVersionState {
 pub struct TrialInfo {
     /// The version on trial.
     pub version: u64,
-    /// The only key that tries it. Absent if any key may, or if the token is restricted to one namespace.
+    /// The only key that may run the trial. Absent if any key may, or if the token is restricted to one
+    /// namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyConfig>,
-    /// The backend that tries it now. Absent if the token is restricted to one namespace.
+    /// The backend that is running the trial. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// The version is released once a backend has been ready for this many milliseconds.
@@ -156,13 +162,13 @@ pub struct TrialRequest {
     /// The new version, as in the body of a PUT.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
-    /// The key whose next start tries it; by default whichever key starts next.
+    /// The key whose next start runs the trial; by default whichever key starts next.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyConfig>,
 }
 
 impl TrialRequest {
-    /// A trial of this configuration by whichever key starts next.
+    /// Creates a request for a trial of `spawn_config` by whichever key starts next.
     pub fn new(spawn_config: Value) -> Self {
         Self { spawn_config, key: None }
     }
@@ -186,7 +192,7 @@ pub struct RollbackRequest {
     /// Marks the current version as failed, for this reason. It is cut to 512 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// Keys with files that have served with a later version keep it.
+    /// Whether keys with files stay on a later version if they have already served with it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spare_keys: bool,
 }

@@ -16,15 +16,15 @@ use utoipa::{PartialSchema, ToSchema};
 
 /// Largest template, in bytes of JSON.
 pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
-/// Most templates that one access token names.
+/// Maximum number of templates that one access token can name.
 pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
-/// Most `allowed_origins` of one template.
+/// Maximum number of `allowed_origins` of one template.
 pub const ALLOWED_ORIGINS_MAX: usize = 32;
 
 /// A `spawn_config` to store, of at most 65536 bytes.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 pub struct TemplateConfig {
-    /// What its backends are started with.
+    /// The configuration with which the template's backends are started.
     #[serde(flatten)]
     pub spawn: SpawnConfig,
     /// `HOST[:PORT]` under which the template's key URLs are served; by default the controller's
@@ -34,18 +34,17 @@ pub struct TemplateConfig {
     /// URLs. None may be under a key domain or a cluster's name.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
-    /// The only namespaces for whose keys the template exists, and whose tenants may start it. By default it exists for
-    /// all, and a tenant may start it only if its token names it.
+    /// Restricts the template to these namespaces, and lets their tenants start it. By default it is
+    /// available in all namespaces, but a tenant may start it only if the tenant's token names it.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
     /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
     /// template. It needs `files`.
     pub checkpoints: Option<bool>,
-    /// The variables that a backend gets from its key's own (POST `/ctrl/key/env`), in place of those in
-    /// `env`.
+    /// The per-key variables (POST `/ctrl/key/env`) that a backend receives. They override those in `env`.
     #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
     pub key_env: Option<Vec<String>>,
-    /// Whether `connect` tokens may add and remove host names for its keys.
+    /// Whether `connect` tokens may add and remove host names for the template's keys.
     pub hosts: Option<bool>,
     /// The id of code that was uploaded for this template. If the field is absent the current code is kept,
     /// and `null` removes it.
@@ -60,7 +59,8 @@ impl TemplateConfig {
     /// The fields of a `spawn_config` that belong to a single backend, and so are not allowed in a template.
     pub const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
 
-    /// The schema as one object. The derived schema refers to `spawn`'s, so it cannot forbid other fields.
+    /// Returns the schema as one flat object. The derived schema refers to `spawn`'s, so it can't forbid
+    /// extra fields.
     pub fn flat_schema() -> Object {
         let mut flat = Object::new();
         flat.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
@@ -91,12 +91,12 @@ impl TemplateConfig {
         Self::deserialize(readable).unwrap_or_default()
     }
 
-    /// Whether the keys of a namespace may use it.
+    /// Returns whether keys in `namespace` may use the template.
     pub fn serves(&self, namespace: &str) -> bool {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
     }
 
-    /// Whether its keys have data that outlasts their backends, which a version may have migrated.
+    /// Returns whether the template's keys have persistent data, which a new version may have migrated.
     pub fn has_own_data(&self) -> bool {
         self.spawn.files.is_some() || self.spawn.has_mount()
     }
@@ -124,7 +124,7 @@ pub struct StartedFrom {
     /// The template that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// The version of that template.
+    /// The template version that the backend was started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template_version: Option<u64>,
 }
@@ -132,11 +132,11 @@ pub struct StartedFrom {
 /// A stored, named `spawn_config`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TemplateInfo {
-    /// Its name.
+    /// The template's name.
     pub name: String,
-    /// The log index of its last write.
+    /// The log index of the template's last write.
     pub version: u64,
-    /// Number of kept keys that reference it. Absent if the token is restricted to one namespace.
+    /// The number of kept keys that use the template. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
     /// The stored configuration, with `cluster`, any `key_domain`, and `probe_as_visitor`, `files.save` and `files.home`
@@ -150,10 +150,10 @@ pub struct TemplateInfo {
     pub old_defaults: Vec<String>,
 }
 
-/// One page of a listing.
+/// One page of templates.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct TemplatePage {
-    /// The rows.
+    /// The templates on this page.
     pub templates: Vec<TemplateInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -171,7 +171,7 @@ pub struct KeepKey {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The tag with which it is acquired.
+    /// The tag with which the key is acquired.
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
@@ -192,7 +192,7 @@ pub struct KeyUrlRequest {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// The tag with which it is acquired.
+    /// The tag with which the key is acquired.
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
@@ -213,7 +213,7 @@ pub struct KeyUrlRequest {
 }
 
 impl KeyUrlRequest {
-    /// A URL for the key of this name in the default namespace.
+    /// Creates a request for a URL for the key `name` in the default namespace.
     pub fn new(name: impl Into<String>, template: impl Into<String>, ttl_ms: u64) -> Self {
         Self { name: name.into(), template: template.into(), ttl_ms, ..Self::default() }
     }
@@ -230,9 +230,9 @@ impl KeyUrlRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyUrlInfo {
-    /// The URL. Its first request starts the key if that is free.
+    /// The key URL. A request to it starts the key if the key is free.
     pub key_url: String,
-    /// When it expires, in milliseconds of cluster time.
+    /// When the URL expires, in milliseconds of cluster time.
     pub expires_at: u64,
 }
 
@@ -258,7 +258,7 @@ pub struct RevokeKeyTokens {
 }
 
 impl RevokeKeyTokens {
-    /// Revokes the tokens of all users of the key of this name in the default namespace.
+    /// Creates a request to revoke all users' tokens for the key `name` in the default namespace.
     pub fn new(name: impl Into<String>) -> Self {
         Self { name: name.into(), close_connections: true, ..Self::default() }
     }
@@ -280,11 +280,11 @@ pub struct KeptKeyInfo {
     /// The template to start whenever the key is free; absent if it is only suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Whether `prevent-renewal` has suspended its starts.
+    /// Whether `prevent-renewal` has suspended the key's starts.
     pub suspended: bool,
     /// Whether the key is currently held.
     pub held: bool,
-    /// The backend that holds it.
+    /// The backend that holds the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<KeptBackend>,
     /// Number of consecutive most recent backends that terminated within 10 s of starting, or failed before they were ready.
@@ -295,13 +295,13 @@ pub struct KeptKeyInfo {
     /// Remaining backoff of a free key, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in_ms: Option<u64>,
-    /// Why it is not running, in human-readable form. Absent if a ready backend or a program holds it.
+    /// Why the key is not running, in human-readable form. Absent if a ready backend or a program holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Number of consecutive most recent backends that exited or failed soon after their start.
     #[serde(default)]
     pub crashes: u32,
-    /// Whether it is kept only because its alarm is due.
+    /// Whether the key is kept only because its alarm is due.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub by_alarm: bool,
 }
@@ -309,19 +309,19 @@ pub struct KeptKeyInfo {
 /// The backend that holds a kept key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeptBackend {
-    /// Its id.
+    /// The backend's id.
     pub id: String,
-    /// The cluster it was scheduled in.
+    /// The cluster that the backend was scheduled in.
     pub cluster: String,
-    /// The drone it was scheduled to.
+    /// The drone that the backend was scheduled to.
     pub drone: String,
-    /// Its status.
+    /// The backend's status.
     pub status: BackendStatus,
-    /// Whether its termination was requested or has begun.
+    /// Whether the backend's termination was requested or has begun.
     pub ending: bool,
-    /// Milliseconds since it was scheduled.
+    /// Milliseconds since the backend was scheduled.
     pub age_ms: u64,
-    /// Its template.
+    /// The template and version that the backend was started from.
     #[serde(flatten)]
     pub from: StartedFrom,
 }
@@ -330,7 +330,7 @@ pub struct KeptBackend {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptKeyPage {
-    /// The rows.
+    /// The kept keys on this page.
     pub keys: Vec<KeptKeyInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]

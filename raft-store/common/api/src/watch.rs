@@ -1,7 +1,7 @@
-//! GET `/ctrl/keys/watch`: who acquires and who frees which key, as server-sent events.
+//! GET `/ctrl/keys/watch`: key acquisitions and releases, as server-sent events.
 //!
-//! The type of an event is its [`KeyEventKind`], its data is a [`KeyEvent`], and its id the position after which a watch
-//! continues. An id without data tells how far the watch has come without an event.
+//! An event's type is its [`KeyEventKind`], its data is a [`KeyEvent`], and its id is the position from which
+//! to resume. An id without data reports progress while there are no events.
 
 use crate::files::Save;
 use crate::schemas;
@@ -18,12 +18,12 @@ use utoipa::ToSchema;
 pub struct KeyPosition {
     /// The log index.
     pub index: u64,
-    /// The number of the event within the entry; [`u32::MAX`], which is not written, stands for the end of the entry.
+    /// The event's number within the entry. [`u32::MAX`] means the end of the entry, and is omitted in text.
     pub sub: u32,
 }
 
 impl KeyPosition {
-    /// The position after everything that an entry and those before it have done.
+    /// Returns the position after all events of the entry at `index`.
     pub fn end_of(index: u64) -> Self {
         Self { index, sub: u32::MAX }
     }
@@ -74,18 +74,18 @@ impl From<KeyPosition> for String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyEventKind {
-    /// It has a new holder.
+    /// The key has a new holder.
     Acquired,
-    /// It is free: its holder has ended or has released it, or the holder's drone was declared lost.
+    /// The key is free: its holder terminated or released it, or the holder's drone was declared lost.
     Released,
-    /// It is free, because its holder did not renew it in time.
+    /// The key is free, because its holder did not renew it in time.
     Expired,
-    /// Its holder has renewed it. Only if the watch asks for it.
+    /// The holder renewed the key. Sent only if the watch asks for renewals.
     Renewed,
 }
 
 impl KeyEventKind {
-    /// The type of the event.
+    /// Returns the name used as the server-sent event's type.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Acquired => "acquired",
@@ -99,8 +99,8 @@ impl KeyEventKind {
 /// The type of a [`FilesResumed`] event.
 pub const FILES_RESUMED: &str = "files_resumed";
 
-/// A watch event: a key has gone on from its last save, since the drone with its unsaved files was lost. Only a watch with
-/// `files=true` gets it, because other clients may fail on a type that they do not know.
+/// A watch event: a key resumed from its last save, because the drone with its unsaved files was lost. Sent
+/// only with `files=true`, because other clients may fail on an unknown event type.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesResumed {
@@ -113,13 +113,13 @@ pub struct FilesResumed {
     pub name: String,
     /// The key's namespace.
     pub namespace: String,
-    /// Fencing token of the holder that has gone on.
+    /// Fencing token of the holder that resumed the key.
     pub token: u64,
-    /// When it happened, in milliseconds of cluster time.
+    /// When the key resumed, in milliseconds of cluster time.
     pub time: u64,
     /// The drone that had the unsaved changes.
     pub drone: String,
-    /// The save that the key went on from; absent if there was none.
+    /// The save that the key resumed from; absent if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed_from: Option<Save>,
 }
@@ -140,7 +140,7 @@ pub struct KeyEvent {
     pub namespace: String,
     /// Fencing token of the holder that the event is about.
     pub token: u64,
-    /// When it happened, in milliseconds of cluster time.
+    /// When the event occurred, in milliseconds of cluster time.
     pub time: u64,
     /// The key's tag, if it was acquired.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -1,11 +1,12 @@
-//! `300.0` and `3e2` in a request mean 300. JSON has one type of number, and Python writes `total_seconds()` like this.
+//! Accepts `300.0` and `3e2` as the integer 300 in requests. JSON has only one number type, and Python's
+//! `total_seconds()` produces such floats.
 //!
 //! The text is rewritten before serde reads it, which covers all request fields. The user's data in `auth` is left alone.
 
 use holdfast_types::quantity::whole_number;
 use std::borrow::Cow;
 
-/// The body of a request with whole numbers written as integers. Invalid JSON stays invalid.
+/// Rewrites the whole-number floats in `body` as integers. Invalid JSON stays invalid.
 pub fn as_integers(body: &[u8]) -> Cow<'_, [u8]> {
     let mut rewritten = Vec::new();
     let mut copied = 0;
@@ -21,7 +22,7 @@ pub fn as_integers(body: &[u8]) -> Cow<'_, [u8]> {
             [b'-' | b'0'..=b'9', ..] if depth > 0 && !is_in_auth => {
                 if let Some(whole) = integer(token) {
                     rewritten.extend_from_slice(&body[copied..at]);
-                    // Padded, so that the columns in error messages stay right.
+                    // Pad to the original width, so that the columns in error messages stay right.
                     rewritten.extend(format!("{whole:<width$}", width = token.len().min(32)).bytes());
                     copied = at + token.len();
                 }
@@ -36,7 +37,7 @@ pub fn as_integers(body: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(rewritten)
 }
 
-/// Whether a field's name, with its quotes and any escapes, is `auth`.
+/// Returns whether the quoted, possibly escaped field name is `auth`.
 fn is_auth(name: &[u8]) -> bool {
     name == br#""auth""#
         || name.contains(&b'\\') && serde_json::from_slice::<String>(name).is_ok_and(|name| name == "auth")
@@ -53,7 +54,7 @@ pub fn tokens(json: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     .fuse()
 }
 
-/// The length of the string, number or single byte with which `json` begins.
+/// Returns the length of the string, number or single byte at the start of `json`.
 fn token_len(json: &[u8]) -> usize {
     match json.first() {
         Some(b'"') => {
@@ -68,12 +69,12 @@ fn token_len(json: &[u8]) -> usize {
     }
 }
 
-/// The value of `number`, if it is a whole number that is written as a float.
+/// Returns the value of `number` if it is a whole number written as a float.
 fn integer(number: &[u8]) -> Option<i64> {
     if !number.iter().any(|byte| b".eE".contains(byte)) {
         return None;
     }
-    // serde_json checks the syntax, but may round the last digit; the standard library does not.
+    // Validate the syntax with serde_json, but parse with std, since serde_json may round the last digit.
     serde_json::from_slice::<f64>(number).ok()?;
     whole_number(str::from_utf8(number).ok()?.parse().ok()?)
 }

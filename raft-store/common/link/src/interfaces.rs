@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Once;
 
-/// The addresses that other machines may see. Empty if the kernel refuses to list them, which is logged once.
+/// Returns this machine's externally visible addresses. Logs once and returns none if listing them fails.
 pub fn addresses() -> BTreeSet<IpAddr> {
     static WARNING: Once = Once::new();
     let listed = getifaddrs().inspect_err(|error| {
@@ -22,14 +22,14 @@ pub fn addresses() -> BTreeSet<IpAddr> {
     found.into_iter().take(MACHINE_ADDRESSES_MAX).collect()
 }
 
-/// Whether a drone or Docker has made this link. Other machines have the same addresses on theirs.
+/// Returns whether a drone or Docker created this interface. Its addresses are not unique across machines.
 fn is_internal(name: &str) -> bool {
     let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     ["hfnet", "holdfast", "docker"].iter().any(|prefix| name.starts_with(prefix))
         || name.strip_prefix("br-").is_some_and(is_network_id)
 }
 
-/// Those of [`addresses`] that are in no private range.
+/// Returns the [`addresses`] that are outside the private ranges.
 pub fn public_addresses() -> BTreeSet<IpAddr> {
     addresses().into_iter().filter(|address| is_public(*address)).collect()
 }

@@ -1,4 +1,4 @@
-//! How lines look: text for people, or JSON for programs.
+//! The log formats: human-readable text, or JSON.
 
 use crate::text::{clean, clean_json, clean_log};
 use serde_json::json;
@@ -11,10 +11,10 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// What `--log-format` names.
+/// The value of `--log-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Format {
-    /// A line for people, with colours on a terminal.
+    /// Human-readable lines, coloured on a terminal.
     #[default]
     Text,
     /// A JSON object on each line.
@@ -46,29 +46,27 @@ impl fmt::Display for Format {
     }
 }
 
-/// Whether this process logs JSON. Until its settings are read it writes text.
+/// Whether this process logs JSON. It logs text until its settings are read.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 pub(crate) fn set(format: Format) {
     IS_JSON.store(format == Format::Json, Ordering::Relaxed);
 }
 
-/// A line that is not made by `tracing`, such as the reason why a program ends, without its newline.
+/// Formats a line that does not come from `tracing`, such as a fatal error. Adds no newline.
 pub(crate) fn plain_line(text: &str) -> String {
     if !IS_JSON.load(Ordering::Relaxed) {
         return text.to_owned();
     }
     let mut timestamp = String::new();
-    // It writes into a String.
     let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     json!({ "timestamp": timestamp, "level": "ERROR", "message": text }).to_string()
 }
 
-/// Room for the fields of a usual line, so that they take one allocation.
+/// The initial capacity for a line's fields, enough to avoid reallocating for a typical line.
 const FIELDS_BYTES: usize = 256;
 
-/// Formats the message and the fields of an event or a span as text, escaped so that they cannot begin another line or steer a
-/// terminal.
+/// Formats an event's or span's fields as text, escaping newlines and terminal control sequences.
 pub(crate) struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
@@ -79,7 +77,7 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// Lines as they are written to standard error.
+/// Escapes the invisible Unicode characters in `lines` before they are written to standard error.
 pub(crate) fn shown(lines: &[u8]) -> Cow<'_, [u8]> {
     match std::str::from_utf8(lines) {
         Ok(text) if !text.is_ascii() => {
@@ -93,7 +91,7 @@ pub(crate) fn shown(lines: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Whether to use colours: on terminals, unless `NO_COLOR` is set. An empty variable counts as absent.
+/// Returns whether to use colours: on a capable terminal, unless `NO_COLOR` is set and not empty.
 pub(crate) fn has_colours(is_terminal: bool, env: impl Fn(&str) -> Option<OsString>) -> bool {
     let value = |name| env(name).filter(|value| !value.is_empty());
     is_terminal && value("NO_COLOR").is_none() && value("TERM").is_none_or(|terminal| terminal != "dumb")

@@ -1,14 +1,12 @@
-//! Log lines on standard error, which never block or end the program that writes them.
-//!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! Logging to standard error that never blocks or crashes the program.
 //!
 //! ```text
 //!   threads that log ──▶ bounded buffer ──▶ one writer thread ──▶ standard error
 //! ```
 //!
-//! A thread that logs only appends to the buffer. So a full disk, a closed pipe, a stopped terminal or a slow reader blocks
-//! only the writer thread (invariant 9). Lines that do not fit into the buffer are dropped, and a log line reports how many.
-//! When the process ends it waits for the writer, for a second at most: see [`flush`].
+//! Logging only appends to the buffer, so a full disk, closed pipe or slow reader blocks only the writer
+//! thread (invariant 9). Lines that do not fit are dropped, and their number is logged. At exit, [`flush`]
+//! waits up to a second for the writer.
 //!
 //! The first line after [`allow_thread`] starts the writer thread. A process that forks without `exec` must call
 //! [`allow_thread`] only after its last fork; until then its lines wait in the buffer.
@@ -34,29 +32,27 @@ use std::time::{Duration, Instant};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 
-/// Most bytes of lines that wait for the writer.
+/// Capacity of the buffer of unwritten lines.
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Longest line of the log, in bytes. An error in a line may quote input of any length.
 const LINE_BYTES_MAX: usize = 16 * 1024;
-/// Longest time that a process waits for its last lines to be written.
+/// How long an exiting process waits for its last lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
-/// The WebSocket and Docker libraries log whole messages, with tokens, passwords and backends' variables.
+/// Log targets that are always off, because they log whole messages, including tokens and passwords.
 const NEVER_LOGGED: [&str; 2] = ["tungstenite", "bollard"];
-/// Audit lines are logged at any level, unless the filter names their target.
+/// The default directive that enables audit lines at any log level, unless the filter overrides it.
 const AUDIT: &str = "holdfast::audit=info";
-/// How long the writer thread rests after each write. To wake it costs more than to write a line, so lines that come in quick
-/// succession are written together.
+/// The writer thread's pause after each write. It batches lines, since a wakeup costs more than a write.
 const REST: Duration = Duration::from_millis(5);
-/// Stack of the writer thread, in bytes.
 const STACK_BYTES: usize = 128 * 1024;
 
 #[derive(Debug)]
 struct Buffer {
     bytes: Vec<u8>,
-    /// Lines that were dropped since the writer last took the buffer. While there are any, later lines are dropped too, so
-    /// that the order is kept.
+    /// Lines dropped since the writer last drained the buffer. While nonzero, later lines are dropped too, to
+    /// keep the order.
     dropped_lines: u64,
-    /// Whether the writer is writing lines that it has taken.
+    /// Whether the writer is writing lines that it has removed from the buffer.
     is_writing: bool,
     may_start_thread: bool,
     has_thread: bool,
@@ -102,7 +98,7 @@ impl Buffer {
     }
 }
 
-/// Runs in the writer thread until the process ends.
+/// The writer thread's loop, which drains the buffer to standard error until the process ends.
 fn write_all() {
     // SAFETY: descriptor 2 is standard error, and `ManuallyDrop` keeps it open. `io::stderr` would hold a lock that other
     // threads may need.
@@ -138,7 +134,7 @@ fn report_lost(stderr: &mut File, lost_lines: &mut u64) {
     }
 }
 
-/// Writes everything, however long it takes, even if another program has made standard error non-blocking.
+/// Writes all of `rest`, blocking even if another program has made standard error non-blocking.
 fn write_out(stderr: &mut File, mut rest: &[u8]) -> io::Result<()> {
     while !rest.is_empty() {
         match stderr.write(rest) {
@@ -161,7 +157,7 @@ pub struct Stderr;
 
 impl Write for Stderr {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // Called whenever the process ends, except by a signal or `_exit`.
+        // Flush at process exit. The hook does not run after a signal or `_exit`.
         static AT_EXIT: Once = Once::new();
         AT_EXIT.call_once(|| {
             // SAFETY: the function does not unwind. If it cannot be registered, the last lines may be lost.
@@ -169,7 +165,7 @@ impl Write for Stderr {
         });
         let shown = format::shown(line);
         let mut buffer = buffer();
-        // Only then can the writer be waiting. A notification is a system call even if no one waits.
+        // Notify only if the buffer was empty, when the writer may be waiting. Each notify is a system call.
         let was_written = buffer.is_written();
         buffer.push(&shown);
         drop(buffer);
@@ -192,7 +188,7 @@ impl Write for BoundedLines {
         if line.len() <= LINE_BYTES_MAX {
             return Stderr.write(line);
         }
-        // An abridged JSON object is not valid, so it becomes the message of a new one.
+        // Truncation breaks JSON, so log the abridged text as the message of a new line.
         lines(&abridged(String::from_utf8_lossy(line).trim_end(), LINE_BYTES_MAX / 4));
         Ok(line.len())
     }
@@ -202,7 +198,7 @@ impl Write for BoundedLines {
     }
 }
 
-/// What to log: a level, or a filter in the form of `RUST_LOG`, such as `info,openraft=error`.
+/// A log level, or a filter in the form of `RUST_LOG`, such as `info,openraft=error`.
 #[derive(Debug, Clone)]
 pub struct Filter(String);
 
@@ -224,18 +220,19 @@ impl Filter {
     fn directives(&self) -> EnvFilter {
         let is_allowed = |given: &&str| !NEVER_LOGGED.iter().any(|never| given.trim().starts_with(never));
         let given: Vec<&str> = self.0.split(',').filter(is_allowed).collect();
-        // The parser takes a word that is no level for the name of a module, and then logs nothing else.
+        // Map aliases such as `warning` to levels. `EnvFilter` would take them for modules, and log nothing
+        // else.
         let given: Vec<&str> = given.into_iter().map(|word| level_of(word).unwrap_or(word)).collect();
         let has_level = given.iter().any(|word| word.trim().parse::<LevelFilter>().is_ok());
         let has_bare_word = given.iter().any(|word| !word.contains('='));
         let others = if has_bare_word && !has_level { "warn," } else { "" };
         let never = NEVER_LOGGED.map(|never| format!("{never}=off"));
-        // Of two directives for one target the later one counts.
+        // Order matters: the last directive for a target wins.
         EnvFilter::new(format!("{others}{AUDIT},{},{}", given.join(","), never.join(",")))
     }
 }
 
-/// The level that other programs mean by this word.
+/// Maps a level name used by other programs to its `tracing` equivalent.
 fn level_of(word: &str) -> Option<&'static str> {
     match word.trim().to_ascii_lowercase().as_str() {
         "warning" => Some("warn"),
@@ -246,7 +243,7 @@ fn level_of(word: &str) -> Option<&'static str> {
     }
 }
 
-/// Starts the program's log, which also shows panics. Only the first call has an effect.
+/// Initialises logging, and routes panic messages to the log. Only the first call has an effect.
 pub fn start(filter: &Filter, format: Format) {
     allow_thread();
     format::set(format);
@@ -254,14 +251,14 @@ pub fn start(filter: &Filter, format: Format) {
         .with_env_filter(filter.directives())
         .with_ansi(format::has_colours(io::stderr().is_terminal(), |name| std::env::var_os(name)))
         .with_writer(|| BoundedLines)
-        // The subscriber would report its own errors with `eprintln!`, which can panic.
+        // Disable the subscriber's own error reports, which use `eprintln!` and so can panic.
         .log_internal_errors(false);
-    // It fails only if there is a log already.
+    // `try_init` fails only if logging is already initialised.
     let _ = match format {
         Format::Text => log.fmt_fields(format::EscapedFields).try_init(),
         Format::Json => log.json().flatten_event(true).with_span_list(false).try_init(),
     };
-    // The standard library's hook would write to standard error directly, and could block.
+    // Replace the default panic hook, which writes to standard error directly and could block.
     std::panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
         let backtrace = Backtrace::capture();
@@ -270,7 +267,7 @@ pub fn start(filter: &Filter, format: Format) {
             _ => String::new(),
         };
         let what = format!("thread {:?} {panic}", thread.name().unwrap_or("without a name"));
-        // The first line break is the one between the location and the message.
+        // Join the panic's location and message into one line.
         lines(&format!("{}{backtrace}", clean(&what.replacen('\n', " ", 1))));
     }));
 }
@@ -280,9 +277,8 @@ pub fn line(text: &str) {
     lines(&clean(text));
 }
 
-/// As [`line()`], but keeps line breaks. The text must be our own or the operator's.
+/// Like [`line()`], but keeps line breaks. The text must be trusted.
 pub fn lines(text: &str) {
-    // `Stderr` never fails.
     let _ = Stderr.write(format!("{}\n", format::plain_line(text)).as_bytes());
 }
 
@@ -295,8 +291,8 @@ pub fn allow_thread() {
     }
 }
 
-/// Must be called first in a process that was forked without `exec` and does not fork itself. Drops the lines in the buffer,
-/// which its parent writes.
+/// Discards the buffered lines inherited from the parent, and allows the writer thread. Call it first in a
+/// child that was forked without `exec` and does not fork again.
 pub fn forked() {
     let mut buffer = buffer();
     buffer.bytes.clear();
@@ -305,8 +301,8 @@ pub fn forked() {
     allow_thread();
 }
 
-/// Waits until everything is written, for a second at most. This happens by itself when `main` returns and on `exit`; call it
-/// before `exec` and `_exit`.
+/// Waits up to a second for all lines to be written. Runs automatically when `main` returns and on `exit`,
+/// but must be called before `exec` and `_exit`.
 pub fn flush() {
     let until = Instant::now() + FLUSH_MAX;
     allow_thread();

@@ -8,18 +8,18 @@ use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-/// The name of the socket in the store.
+/// The name of the listener in systemd's file descriptor store.
 const LISTENER: &str = "holdfast-listener";
 
-/// Ends the wait of `systemctl start`, and sets the line that `systemctl status` shows. It can be called again with another
-/// status. Without systemd it does nothing.
+/// Notifies systemd that the service is ready, and sets the line that `systemctl status` shows. May be called
+/// again to update the status. Does nothing without systemd.
 pub fn notify_started(status: &str) {
     if let Err(error) = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(status)]) {
         crate::line(&format!("systemd can't be notified at $NOTIFY_SOCKET: {error}"));
     }
 }
 
-/// Has systemd keep `listener` open for the next process of this unit.
+/// Passes `listener` to systemd, which keeps it open for the unit's next process.
 pub fn store_listener(notify_socket: &Path, listener: &TcpListener) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     let text = format!("FDSTORE=1\nFDNAME={LISTENER}\n");
@@ -30,7 +30,7 @@ pub fn store_listener(notify_socket: &Path, listener: &TcpListener) -> io::Resul
     Ok(())
 }
 
-/// Takes over what [`store_listener`] has stored. systemd closes its own copy, so that the port refuses
+/// Takes the listener saved by [`store_listener`], and removes systemd's copy so that the port refuses
 /// connections if this process fails.
 ///
 /// # Safety

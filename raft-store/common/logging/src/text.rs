@@ -1,13 +1,12 @@
-//! Text that others chose, such as the names of keys, made safe to show.
+//! Escapes untrusted text, such as key names, for logs and terminals.
 //!
-//! Some characters change how the text around them looks: `"a\u{202e}b"` turns the rest of a line around. Here they are
-//! escaped, once for everything that programs log and that the command line prints.
+//! Some Unicode characters affect the surrounding text: `\u{202e}` reverses the rest of a line.
 
 use std::borrow::Cow;
 use std::fmt::Write;
 
-/// Whether a character is invisible or changes how others are shown: those of Unicode's category Cf (format), the line and
-/// paragraph separators, and letters without a shape. Control characters are not among them.
+/// Returns whether `c` is invisible or affects how other characters render: Unicode's category Cf, the line
+/// and paragraph separators, and blank letters. Control characters are not included.
 fn is_hidden(c: char) -> bool {
     matches!(c,
         '\u{ad}' | '\u{34f}' | '\u{600}'..='\u{605}' | '\u{61c}' | '\u{6dd}' | '\u{70f}' | '\u{890}'..='\u{891}'
@@ -17,14 +16,12 @@ fn is_hidden(c: char) -> bool {
         | '\u{1bca0}'..='\u{1bca3}' | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e0fff}')
 }
 
-/// The text with its control characters and hidden characters escaped, so that it can neither steer a terminal nor change
-/// how the text beside it looks. Text that was escaped is not changed again.
+/// Escapes control and invisible characters, so that `text` is safe to print on a terminal. Idempotent.
 pub fn clean(text: &str) -> Cow<'_, str> {
     escape(text, |c| c.is_control() || is_hidden(c), |out, c| out.extend(c.escape_default()))
 }
 
-/// Keeps at most `bytes_max` bytes of the text, and says how many it has left out. It omits the middle, where an
-/// error quotes its input.
+/// Shortens `text` to `bytes_max` bytes by replacing its middle, where errors quote their input, with a note.
 pub fn abridged(text: &str, bytes_max: usize) -> Cow<'_, str> {
     if text.len() <= bytes_max {
         return Cow::Borrowed(text);
@@ -51,7 +48,6 @@ pub fn clean_json(json: &str) -> Cow<'_, str> {
         |c| is_hidden(c) || ('\u{7f}'..='\u{9f}').contains(&c),
         |out, c| {
             for unit in c.encode_utf16(&mut [0; 2]) {
-                // Writing into a String does not fail.
                 let _ = write!(out, "\\u{unit:04x}");
             }
         },
@@ -59,7 +55,7 @@ pub fn clean_json(json: &str) -> Cow<'_, str> {
 }
 
 fn escape(text: &str, is_unsafe: impl Fn(char) -> bool, add: impl Fn(&mut String, char)) -> Cow<'_, str> {
-    // Nearly every log line is printable ASCII. Without an early exit the compiler checks many bytes at once.
+    // Fast path for printable ASCII. `fold` has no early exit, so the compiler can vectorise it.
     let is_printable = text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
     if is_printable || !text.contains(&is_unsafe) {
         return Cow::Borrowed(text);

@@ -1,14 +1,14 @@
-//! Which cluster a client talks to, and when another one has replaced it. No IO in here.
+//! Tracks which cluster a client talks to, and detects when another has replaced it. Does no IO.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-/// How long only another cluster must have responded before a client's calls fail, in milliseconds. Otherwise
-/// one wrong server behind a load balancer would be enough.
+/// How long only another cluster must have responded before a client's calls fail. The delay tolerates one
+/// wrong server behind a load balancer.
 const REPLACED_AFTER_MS: u64 = 2_000;
 
-/// One cluster, whose id may not be known yet. Only clones are equal.
+/// A handle to one cluster, whose id may not be known yet. Equality is by identity, not by id.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterRef(Arc<OnceLock<String>>);
 
@@ -17,12 +17,12 @@ impl ClusterRef {
         Self(Arc::new(OnceLock::from(id.to_owned())))
     }
 
-    /// The id, once a response has had one.
+    /// Returns the cluster's id, once a response has named it.
     pub fn id(&self) -> Option<&str> {
         self.0.get().map(String::as_str)
     }
 
-    /// Whether a response with this id is from this cluster. The first id is taken as its own.
+    /// Returns whether `id` is this cluster's id. The first id seen is adopted.
     pub fn accepts(&self, id: &str) -> bool {
         self.0.get_or_init(|| id.to_owned()) == id
     }
@@ -42,10 +42,10 @@ impl Hash for ClusterRef {
     }
 }
 
-/// What has happened at each URL since the client's own cluster last responded.
+/// The result at each URL since the client's own cluster last responded.
 #[derive(Debug, Default)]
 pub(crate) struct Absence {
-    /// The other cluster that responded there, or `None` if nothing did.
+    /// For each URL, the id of the other cluster that responded, or `None` if nothing responded.
     found: HashMap<String, Option<String>>,
     first_other_ms: Option<u64>,
 }
@@ -64,7 +64,8 @@ impl Absence {
         self.first_other_ms.is_some()
     }
 
-    /// Whether the cluster `id` has all configured URLs, and the client's own is at none that it knows.
+    /// Returns whether cluster `id` responds at all `configured` URLs, and the client's own at no `known`
+    /// URL.
     pub(crate) fn is_replaced_by(
         &self,
         id: &str,

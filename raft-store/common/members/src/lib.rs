@@ -1,6 +1,4 @@
-//! The controllers that a program knows: [`MemberList`] decides, and [`Members`] keeps it up to date.
-//!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! The controllers that a program knows. [`MemberList`] holds the logic, and [`Members`] does the IO.
 
 mod cluster;
 mod list;
@@ -23,19 +21,19 @@ use tokio::time::Instant;
 /// Where a controller lists the members, with or without a leader.
 pub const LISTING_PATH: &str = "/ctrl/cluster?consistency=local";
 const LISTING_BYTES_MAX: usize = 1 << 20;
-/// A new TLS connection and a request take three round trips of up to 500 ms.
+/// Request timeout. A new TLS connection and a request take three round trips of up to 500 ms.
 const TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// One list for all of a program's connections to controllers. Clones share it.
+/// A shared handle to the [`MemberList`] that all of a program's controller connections use.
 #[derive(Debug, Clone)]
 pub struct Members {
     list: Arc<Mutex<MemberList>>,
     epoch: Instant,
-    /// The second since `epoch` from which the names of all controllers are checked again.
+    /// When to next refresh the controllers' DNS names, in seconds since `epoch`.
     look_ahead_due_s: Arc<AtomicU64>,
 }
 
-/// What matters here of the response at [`LISTING_PATH`].
+/// The fields that this crate needs from the response at [`LISTING_PATH`].
 #[derive(Debug, Deserialize)]
 pub struct MemberListing {
     /// The member that has responded.
@@ -49,7 +47,7 @@ struct ListedMember {
 }
 
 impl MemberListing {
-    /// Returns `None` if the body is incomplete, too long, or something else.
+    /// Parses the response. Returns `None` if the body is incomplete, too long, or not a listing.
     pub async fn read(mut response: Response) -> Option<Self> {
         let mut body = Vec::new();
         while body.len() <= LISTING_BYTES_MAX {
@@ -61,49 +59,45 @@ impl MemberListing {
 }
 
 impl Members {
-    /// Knows only these controllers.
     pub fn new(given: &[ControllerUrl]) -> Self {
         let list = Arc::new(Mutex::new(MemberList::new(given)));
         Self { list, epoch: Instant::now(), look_ahead_due_s: Arc::default() }
     }
 
-    /// Locks the list.
     pub fn list(&self) -> MutexGuard<'_, MemberList> {
         self.list.lock()
     }
 
-    /// The time to pass to the list.
+    /// Returns the current time on the clock that [`MemberList`]'s methods expect.
     pub fn now_ms(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// See [`MemberList::order`].
     pub fn order(&self) -> Vec<String> {
         self.list().order(self.now_ms())
     }
 
-    /// Adds the access token for the controller at `url`. While requests are made, this also keeps the
-    /// addresses of the other controllers fresh.
+    /// Adds the access token for `url` to `request`. Also refreshes the DNS cache for all controllers.
     pub fn prepare(&self, request: RequestBuilder, url: &str) -> RequestBuilder {
         let now_s = self.epoch.elapsed().as_secs();
         if self.look_ahead_due_s.fetch_max(now_s + 1, Ordering::Relaxed) <= now_s {
             self.order().iter().for_each(|url| look_ahead(url));
         }
         match self.list().token(url) {
-            // The header counts as sensitive: it is left out where requests are printed.
+            // `bearer_auth` marks the header as sensitive, so debug output omits it.
             Some(token) => request.bearer_auth(token.secret()),
             None => request,
         }
     }
 
-    /// Whether a response names another cluster than that of the list. Nothing is learnt from it.
+    /// Returns whether `response` comes from another cluster, in which case it must be ignored.
     pub fn is_foreign(&self, response: &Response) -> bool {
         let named = response.headers().get(CLUSTER_HEADER);
         named.zip(self.list().cluster().id()).is_some_and(|(named, own)| named != own)
     }
 
-    /// Learns from any response of the controller at `url`, and fetches a newer list in the background.
-    /// Returns the URL to use instead if the controller accepts only TLS.
+    /// Updates the list from the headers of a response from `url`, and fetches the members in the background
+    /// if they changed. Returns the URL to use instead if the controller accepts only TLS.
     pub fn observe(&self, http: &Client, url: &str, response: &Response) -> Option<String> {
         if self.is_foreign(response) {
             return None;
@@ -118,7 +112,7 @@ impl Members {
         if response.headers().contains_key(TLS_ONLY_HEADER) { list.upgrade(url) } else { None }
     }
 
-    /// Checks in the background whether the members have changed, unless a response has lately shown that.
+    /// Polls `url` in the background for membership changes, unless a recent response had the version.
     pub fn keep_fresh(&self, http: &Client, url: &str) {
         if self.list().wants_news(self.now_ms()) {
             tokio::spawn(self.clone().poll(http.clone(), url.to_owned()));
@@ -129,19 +123,19 @@ impl Members {
         let request = self.prepare(http.get(format!("{url}/pub/health")), &url);
         let mut response = request.timeout(TIMEOUT).send().await.ok()?;
         self.observe(&http, &url, &response);
-        // Only a response that was read leaves its connection in the pool.
+        // Drain the body, so that the connection returns to the pool.
         while response.chunk().await.ok()?.is_some() {}
         Some(())
     }
 
-    /// Requests the list from the controller at `url`. If that fails, a later response causes a retry.
+    /// Fetches the member list from `url`. If that fails, a later response triggers a retry.
     pub async fn fetch(self, http: Client, url: String) -> Option<()> {
         let request = self.prepare(http.get(format!("{url}{LISTING_PATH}")), &url);
         let response = request.timeout(TIMEOUT).send().await.ok().filter(|it| !self.is_foreign(it))?;
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.list().members_refused(self.now_ms());
         }
-        // Not the version that caused this request: a load balancer may have chosen a member that lags.
+        // Use this response's own version, since a load balancer may have chosen a member that lags.
         let version = version_in(&response).unwrap_or(0);
         let listed = MemberListing::read(response).await?.members;
         let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();

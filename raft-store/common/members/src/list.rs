@@ -1,4 +1,4 @@
-//! The controllers that a program knows, and the order in which it asks them. No IO in here.
+//! The controllers that a program knows, and the order in which it tries them. Does no IO.
 
 use crate::cluster::{Absence, ClusterRef};
 use holdfast_api::address::advertised_url;
@@ -8,51 +8,50 @@ use std::collections::{HashMap, HashSet};
 use std::mem::take;
 use std::ops::Range;
 
-/// Most controllers that a client can be given.
+/// Maximum number of controllers that a client can be configured with.
 pub const URLS_MAX: usize = 64;
-/// Shortest time between two requests for the list of members, in milliseconds.
+/// Minimum time between two requests for the member list.
 const MEMBERS_AGAIN_MS: u64 = 500;
-/// The same after a refusal: a `--forward-auth` service may withhold the list for good.
+/// Cooldown after the member list was refused. A `--forward-auth` service may refuse it permanently.
 const REFUSED_AGAIN_MS: u64 = 60_000;
-/// How long a program with an open stream goes without news of the membership, in milliseconds.
+/// How often a program with an open stream polls for membership changes.
 const NEWS_EVERY_MS: u64 = 2_000;
-/// How long a controller is asked last after its first failure, in milliseconds. Otherwise, if the leader
-/// advertises a URL that only controllers can reach, every request would begin with a failed attempt.
+/// How long a controller is tried last after its first failure. Without this cooldown, a leader whose
+/// advertised URL is unreachable would make the first attempt of every request fail.
 const AVOID_MS: u64 = 5_000;
-/// The period grows by this factor whenever the controller fails its next chance.
+/// The factor by which the cooldown grows with each repeated failure.
 const AVOID_GROWTH: u64 = 4;
 const AVOID_MS_MAX: u64 = 600_000;
-/// A failure is forgotten this long after its period. By then a session there has renewed its keys.
+/// A failure is forgotten this long after its cooldown. By then a session there has renewed its keys.
 const PROBATION_MS: u64 = 60_000;
-/// How long a response that names a leader shows that its controller is healthy, in milliseconds.
+/// How long a controller counts as healthy after a response in which it names a leader.
 pub const HEALTHY_MS: u64 = 500;
 
-/// The controllers that a program knows.
 #[derive(Debug, Default)]
 pub struct MemberList {
-    /// Those that the program was given.
+    /// The URLs that the program was configured with.
     configured: Vec<String>,
     /// The `https` URLs of controllers that have refused a request without TLS.
     upgraded: Vec<String>,
-    /// The leader that a controller has named last, or the controller that has replaced it.
+    /// The controller to try first: the last leader that was named, or its replacement after a failed probe.
     leader: Option<String>,
-    /// The members that a controller has listed, which lead to the cluster if all of `configured` are gone.
+    /// The members' advertised URLs, which still reach the cluster if all of `configured` are gone.
     members: Vec<String>,
     /// Version of the membership that `members` shows.
     members_version: u64,
     /// When the list of members may be requested again.
     members_not_before_ms: u64,
-    /// When a response last had the version of the membership, or one was requested for that purpose.
+    /// When the membership version was last seen in a response, or last polled for.
     news_at_ms: Option<u64>,
-    /// For each controller that has failed, the latest period in which it is asked last.
+    /// The latest cooldown of each controller that has failed, during which it is tried last.
     avoided: HashMap<String, Range<u64>>,
-    /// Controllers that need no probe, and until when.
+    /// For each recently healthy controller, the time until which it needs no probe.
     healthy: HashMap<String, u64>,
-    /// Index into `configured` of the one to ask if no leader is known.
+    /// Index into `configured` of the controller to try if no leader is known.
     cursor: usize,
-    /// Which of the URLs that controllers name are used, and with which access token.
+    /// Decides which learned URLs may be used, and with which access token.
     credentials: Credentials,
-    /// Only clients tell the list about clusters. Drones and proxies learn theirs from a handshake.
+    /// The cluster that a client talks to. Drones and proxies learn theirs from a handshake instead.
     cluster: ClusterRef,
     absence: Absence,
     /// The URLs at which a response has named the client's cluster.
@@ -60,7 +59,6 @@ pub struct MemberList {
 }
 
 impl MemberList {
-    /// Knows only these controllers.
     pub fn new(urls: &[ControllerUrl]) -> Self {
         let mut configured: Vec<String> = Vec::new();
         for url in urls {
@@ -71,27 +69,24 @@ impl MemberList {
         Self { configured, credentials: Credentials::new(urls), ..Self::default() }
     }
 
-    /// The URLs that the program was given, each once.
+    /// Returns the configured URLs, without duplicates.
     pub fn configured(&self) -> &[String] {
         &self.configured
     }
 
-    /// The URLs that the members advertise, as far as they may be used.
+    /// Returns the members' advertised URLs that may be used.
     pub fn advertised(&self) -> &[String] {
         &self.members
     }
 
-    /// The access token for a controller.
     pub fn token(&self, url: &str) -> Option<&AccessToken> {
         self.credentials.token(url)
     }
 
-    /// See [`Credentials::replace`].
     pub fn replace_token(&mut self, old: &AccessToken, new: &AccessToken) {
         self.credentials.replace(old, new);
     }
 
-    /// The cluster that the listed controllers belong to.
     pub fn cluster(&self) -> &ClusterRef {
         &self.cluster
     }
@@ -101,7 +96,7 @@ impl MemberList {
         self.cluster.id().is_none() || self.absence.has_found_other()
     }
 
-    /// Records a response of [`Self::cluster`].
+    /// Records that the client's own cluster has responded.
     pub fn found_cluster(&mut self) {
         self.absence = Absence::default();
     }
@@ -113,19 +108,18 @@ impl MemberList {
         }
     }
 
-    /// Whether a response at `url` has ever named the client's cluster.
     pub fn has_served(&self, url: &str) -> bool {
         self.served.contains(url)
     }
 
-    /// As [`Self::failed`], and records that no cluster has responded at `url`.
+    /// Like [`Self::failed`], but also records that no cluster responded at `url`.
     pub fn found_nothing(&mut self, url: &str, now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_nothing(url);
     }
 
-    /// Records that the cluster `id` has responded at `url`. Moves to it only if it is a restore of this one,
-    /// because no other cluster waits for this one's leases or continues its tokens.
+    /// Records that another cluster, `id`, responded at `url`. Switches to it only if it was restored from
+    /// this one, because only then does it wait out this cluster's leases and continue its tokens.
     pub fn found_other(&mut self, url: &str, id: &str, restored_from: &[&str], now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_other(url, id, now_ms);
@@ -142,18 +136,18 @@ impl MemberList {
         }
     }
 
-    /// Whether the cluster `id` has all configured URLs, and no known member responds for [`Self::cluster`].
+    /// Returns whether cluster `id` responds at all configured URLs, and [`Self::cluster`] at no known URL.
     pub fn is_replaced_by(&self, id: &str, now_ms: u64) -> bool {
         self.absence.is_replaced_by(id, &self.configured, &self.order(now_ms), now_ms)
     }
 
-    /// Returns those of `named` that can be used, in their one form. The controller at `from` has named them.
+    /// Normalises the URLs `named` by the controller at `from`, and returns the ones that may be used.
     pub fn follow(&mut self, from: &str, named: &[String]) -> Vec<String> {
         let urls = named.iter().filter_map(|url| advertised_url("controller URL", url).ok());
         urls.filter(|url| self.credentials.follow(from, url)).collect()
     }
 
-    /// Records that the controller at `url` accepts only TLS, and returns its URL for that.
+    /// Records that the controller at `url` accepts only TLS, and returns its `https` URL.
     pub fn upgrade(&mut self, url: &str) -> Option<String> {
         let secure = self.credentials.upgrade(url)?;
         if self.upgraded.len() < URLS_MAX && !self.upgraded.contains(&secure) {
@@ -162,8 +156,8 @@ impl MemberList {
         Some(secure)
     }
 
-    /// All controllers, in the order in which to ask them: the leader, those that have turned on TLS, those of the
-    /// configuration from the cursor on, and the other members. Those that could not be reached lately come last.
+    /// Returns all controllers in the order to try: the leader, upgraded `https` URLs, configured URLs from
+    /// the cursor on, and the other members. Recently failed controllers come last.
     pub fn order(&self, now_ms: u64) -> Vec<String> {
         let (before, from) = self.configured.split_at(self.cursor);
         let mut order: Vec<String> = Vec::with_capacity(self.configured.len() + self.members.len() + 1);
@@ -172,7 +166,7 @@ impl MemberList {
                 order.push(url.clone());
             }
         }
-        // A stable sort: otherwise the order stays.
+        // The sort is stable, so it only moves the recently failed controllers to the end.
         order.sort_by_key(|url| self.avoided_since(url, now_ms).is_some());
         order
     }
@@ -189,8 +183,8 @@ impl MemberList {
         url
     }
 
-    /// Whether to fetch the member list now, after a response that names this version of it. A caller that
-    /// gets `true` must fetch it, because other callers get `false` for a while.
+    /// Returns whether to fetch the member list, given a response's membership `version`. A caller that gets
+    /// `true` must fetch it, because other callers get `false` for a while.
     pub(crate) fn wants_members(&mut self, version: u64, now_ms: u64) -> bool {
         self.news_at_ms = Some(now_ms);
         let wanted = version > self.members_version && now_ms >= self.members_not_before_ms;
@@ -200,7 +194,7 @@ impl MemberList {
         wanted
     }
 
-    /// Whether to make a request only to see the version of the membership. It is true for one caller.
+    /// Returns whether it is time to poll for the membership version. Only one caller per period gets `true`.
     pub(crate) fn wants_news(&mut self, now_ms: u64) -> bool {
         let wanted = self.news_at_ms.is_some_and(|at_ms| now_ms >= at_ms + NEWS_EVERY_MS);
         if wanted {
@@ -213,7 +207,7 @@ impl MemberList {
         self.members_not_before_ms = now_ms + REFUSED_AGAIN_MS;
     }
 
-    /// Records the members that the controller at `from` has listed. If `complete`, all of them have a URL.
+    /// Records the members listed by the controller at `from`. `complete` means that every member had a URL.
     pub(crate) fn set_members(&mut self, from: &str, version: u64, urls: &[String], complete: bool) {
         let is_older = version < self.members_version || (version == self.members_version && !complete);
         if is_older || urls.is_empty() {
@@ -235,13 +229,13 @@ impl MemberList {
         self.follow_leader(url, leader);
     }
 
-    /// Records the leader that the controller at `from` has named, and returns it, if its URL can be used.
+    /// Records and returns the leader `named` by the controller at `from`, if that URL may be used.
     pub fn follow_leader(&mut self, from: &str, named: Option<&str>) -> Option<String> {
         self.leader = Some(self.follow(from, &[named?.to_owned()]).pop()?);
         self.leader.clone()
     }
 
-    /// When the controller last failed, if it is still asked last.
+    /// Returns when `url` last failed, if it is still in its cooldown.
     pub fn avoided_since(&self, url: &str, now_ms: u64) -> Option<u64> {
         self.avoided.get(url).filter(|period| now_ms < period.end).map(|period| period.start)
     }
@@ -250,7 +244,8 @@ impl MemberList {
     pub fn failed(&mut self, url: &str, now_ms: u64) {
         self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
         let period_ms = match self.avoided.get(url) {
-            // It was tried because nothing better answered, as during an election.
+            // Do not grow the cooldown for a failure within it: the controller was only tried as a last
+            // resort.
             Some(last) if now_ms < last.end => last.end - last.start,
             Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
             None => AVOID_MS,
@@ -269,7 +264,7 @@ impl MemberList {
         self.healthy.get(url).is_some_and(|until_ms| now_ms < *until_ms)
     }
 
-    /// Records that `url` has failed a probe, and that `better` has passed one and is to be asked first.
+    /// Records that `url` failed a probe, and that `better` passed one and should be tried first.
     pub fn replace(&mut self, url: &str, better: &str, now_ms: u64) {
         self.failed(url, now_ms);
         self.avoided.remove(better);

@@ -1,6 +1,4 @@
-//! Serves what a drone or a proxy says of itself, for Prometheus and for health checks.
-//!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! The HTTP endpoint for a drone's or proxy's Prometheus metrics and readiness check.
 
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
@@ -14,21 +12,19 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
-/// Longest time that one connection may take. The next one waits for it.
+/// Timeout for one connection. Connections are served one at a time, so the next waits for it.
 const CONNECTION_MAX: Duration = Duration::from_secs(2);
-/// Pause after a failed accept, which means that no file can be opened now.
+/// Pause after a failed accept, which indicates that file descriptors have run out.
 const ACCEPT_AGAIN: Duration = Duration::from_secs(1);
 
-/// What a program says of itself at one moment.
+/// A snapshot of a program's metrics and readiness.
 #[derive(Debug)]
 pub struct Report {
-    /// Its metrics.
     pub metrics: Registry,
-    /// Whether it can do its work.
     pub is_ready: bool,
 }
 
-/// Serves `/metrics` and `/ready`, one connection after the other: there is one Prometheus, or a few.
+/// Serves `/metrics` and `/ready`, one connection at a time, which suffices for a few scrapers.
 pub async fn serve<F: Future<Output = Report>>(listener: TcpListener, report: impl Fn() -> F) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {

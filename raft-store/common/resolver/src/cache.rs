@@ -9,33 +9,31 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long after its start a lookup is waited for if the name has addresses. With a healthy name server, a connection therefore
-/// never goes to an old address, which may belong to another machine by now.
+/// How long to wait for a lookup before using cached addresses. With a healthy name server, a connection thus
+/// never goes to a stale address, which may belong to another machine.
 const GRACE: Duration = Duration::from_millis(100);
 /// A lookup that takes longer is logged.
 const SLOW: Duration = Duration::from_secs(1);
-/// Most names that are remembered, and so most threads.
+/// Maximum number of cached names, and therefore of lookup threads.
 const NAMES_MAX: usize = 256;
 
-/// The cache of this process.
 pub(crate) static SYSTEM: LazyLock<Cache> =
     LazyLock::new(|| Cache::new(|name| Ok((name, 0).to_socket_addrs()?.collect())));
 
-/// The remembered addresses of a name, with port 0. It starts no lookup.
+/// Returns the cached addresses of `name`, with port 0, without starting a lookup.
 pub fn cached(name: &str) -> Vec<SocketAddr> {
     SYSTEM.inspect(name, |entry| entry.addresses.clone()).unwrap_or_default()
 }
 
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// What is known about one name. Its receivers are notified when a lookup ends.
+/// The cache entry of one name. Its watchers are notified when a lookup ends.
 #[derive(Debug)]
 pub(crate) struct Entry {
     /// The last good result.
     pub(crate) addresses: Vec<SocketAddr>,
     /// Why the latest finished lookup failed.
     pub(crate) error: Option<String>,
-    /// When the latest lookup began.
     pub(crate) began: Instant,
     is_running: bool,
     /// Whether the latest finished lookup was slow or failed, so that only a change is logged.
@@ -76,12 +74,11 @@ impl Cache {
         Self { look_up: Arc::new(look_up), entries: Mutex::default() }
     }
 
-    /// Reads the entry of a name, if it has one.
     pub(crate) fn inspect<T>(&self, name: &str, read: impl FnOnce(&Entry) -> T) -> Option<T> {
         self.entries.lock().get(name).map(|entry| read(&entry.borrow()))
     }
 
-    /// The addresses of a name, with port 0. Only a name without addresses waits for the end of its lookup.
+    /// Resolves `name` to addresses with port 0. Waits for the whole lookup only if nothing is cached.
     pub(crate) async fn resolve(&self, name: &str) -> io::Result<Vec<SocketAddr>> {
         let failed = |why: &str| io::Error::other(format!("the name {name} cannot be resolved: {why}"));
         let Some(mut entry) = self.refresh(name) else {
@@ -102,7 +99,8 @@ impl Cache {
         }
     }
 
-    /// Starts a lookup unless one is running. Returns a receiver for its end, or `None` if there is no room.
+    /// Starts a lookup unless one is running. Returns a receiver for its result, or `None` if the cache is
+    /// full.
     pub(crate) fn refresh(&self, name: &str) -> Option<watch::Receiver<Entry>> {
         let mut entries = self.entries.lock();
         if entries.len() >= NAMES_MAX && !entries.contains_key(name) {

@@ -1,4 +1,4 @@
-//! Connecting to whichever of several addresses works.
+//! Races connections to several addresses ("Happy Eyeballs").
 
 use crate::cache::SYSTEM;
 use futures::stream::FuturesUnordered;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-/// How long an attempt runs before the next one starts too, as in RFC 8305.
+/// The delay between starting one connection attempt and the next, as in RFC 8305.
 const STAGGER: Duration = Duration::from_millis(250);
 
 /// Connects to `HOST:PORT`, where the host is a name or an IP address. The caller sets the timeout.

@@ -7,7 +7,7 @@ use reqwest::{ClientBuilder, Url};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest time between two lookups of a name that no connection needs yet.
+/// Minimum time between two prefetches of the same name.
 const LOOK_AHEAD_EVERY: Duration = Duration::from_secs(30);
 
 struct Cached;
@@ -18,8 +18,8 @@ impl Resolve for Cached {
     }
 }
 
-/// A builder of a client that resolves names through this crate. The client tries the addresses of one family in turn, and
-/// divides `connect_timeout` among them; without that timeout, a dead address would hide the others.
+/// Returns a builder for an HTTP client that uses this resolver. The client tries a family's addresses in
+/// turn, dividing `connect_timeout` among them so that a dead address cannot hide the others.
 #[expect(clippy::disallowed_methods, reason = "it sets the TLS configuration")]
 pub fn client(tls: &ClientTls, connect_timeout: Duration) -> ClientBuilder {
     reqwest::Client::builder()
@@ -42,7 +42,7 @@ pub fn look_ahead(url: &str) {
     }
 }
 
-/// Whether the first lookup of a URL's host is still running, so a failed connect is not the server's fault.
+/// Returns whether the first lookup of `url`'s host is still running, which would explain a failed connect.
 pub fn awaits_first_lookup(url: &str) -> bool {
     let is_first = |entry: &Entry| entry.addresses.is_empty() && entry.error.is_none();
     name_in(url).and_then(|name| SYSTEM.inspect(&name, is_first)).unwrap_or(false)

@@ -1,4 +1,4 @@
-//! The flags by which every program says how it connects to controllers.
+//! The flags that all programs share for connecting to controllers.
 
 use clap::Args;
 use holdfast_tls::ClientTls;
@@ -29,18 +29,18 @@ pub struct ControllerAccess {
 }
 
 impl ControllerAccess {
-    /// Reads the certificates.
+    /// Builds the TLS configuration from `--ca` and `--client-cert`.
     pub fn tls(&self) -> Result<ClientTls, FieldError> {
         ClientTls::new(self.ca.as_deref(), self.client_cert.as_deref())
             .map_err(|error| FieldError::new("ca or client-cert", format!("is not usable: {error}")))
     }
 
-    /// The file with the token, for a program that reads it again.
+    /// Returns `--token-file`, for a program that rereads it.
     pub fn token_file(&self) -> Option<&Path> {
         self.token_file.as_deref()
     }
 
-    /// Gives the token to the URLs that have none.
+    /// Adds the configured access token to each of `urls` that has none.
     pub fn authorise(&self, urls: Vec<ControllerUrl>) -> Result<Vec<ControllerUrl>, FieldError> {
         let token = match (&self.token_file, &self.access_token) {
             (Some(file), _) => Some(AccessToken::read(file, File::open(file))?),

@@ -1,10 +1,7 @@
-//! The settings of all Holdfast programs: flags, environment variables and a TOML file, under one rule.
+//! Reads the settings of every Holdfast program from flags, environment variables and a TOML file.
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
-//!
-//! A program describes its flags, with their defaults and checks, by clap's derive. [`read`] looks up what the environment
-//! and the file say about each flag and makes that the flag's default. So clap alone knows which value is in force, the
-//! order of precedence follows from its own rules, and `--help` shows the defaults that this very call would use.
+//! A program declares its flags with clap's derive. [`read`] installs the values from the environment and the
+//! file as the flags' defaults. So clap alone resolves precedence, and `--help` shows the effective defaults.
 
 mod controllers;
 mod near_misses;
@@ -34,21 +31,21 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 use toml_text::KEY_BYTES_MAX;
 
-/// Begins the name of every setting's variable.
+/// The prefix of every setting's environment variable.
 const PREFIX: &str = "HOLDFAST";
-/// The variable that sets the log filter of many Rust programs. A flag may declare such a second variable (`env = "RUST_LOG"`).
-/// It counts if neither the command line, nor our own variable, nor the file has a value.
+/// The conventional log filter variable. A flag may declare it as a fallback (`env = "RUST_LOG"`), which
+/// applies only if the command line, the `HOLDFAST_` variable and the file have no value.
 const RUST_LOG: &str = "RUST_LOG";
 /// Id and name of the flag whose value must stay off the command line, which every local user can read.
 const SECRET: (&str, &str) = ("access_token", "token");
 /// Largest settings file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// How much of a wrong value, or of an error that contains one, is shown.
+/// Maximum bytes to show of an invalid value, or of an error that contains one.
 const QUOTE_BYTES_MAX: usize = 1024;
 
-/// Reads the settings of a program from its arguments (the first one is the program), from the environment, and from the
-/// file that `--config` or else the variable `config_variable` names. `--help` and `--version` are errors too, as in clap.
-/// A variable whose name is a near miss of a setting's is an error.
+/// Reads a program's settings from `args` (including the program name), the environment, and the file named
+/// by `--config` or `config_variable`. Returns an error for a misspelt variable and, as clap does, for
+/// `--help` and `--version`.
 pub fn read<P: CommandFactory + FromArgMatches>(
     config_variable: &str,
     args: impl IntoIterator<Item = impl Into<OsString>>,
@@ -57,23 +54,23 @@ pub fn read<P: CommandFactory + FromArgMatches>(
     read_adapted(config_variable, args, env, |command| command)
 }
 
-/// As [`read`], but `adapt` may change the command line after it has got its defaults, and before it parses.
+/// Like [`read`], but `adapt` may change the command after its defaults are set and before it parses.
 pub fn read_adapted<P: CommandFactory + FromArgMatches>(
     config_variable: &str,
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
     adapt: impl Fn(Command) -> Command,
 ) -> Result<P, Error> {
-    // An empty variable counts as absent: this is how a service manager's or a container's file unsets one.
+    // Treat an empty variable as absent, since that is how service managers and containers unset one.
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let refuse = |problem: String| match adapt(command::<P>(config_variable)).try_get_matches_from(&args) {
-        // Help and the version are available also with broken settings.
+        // `--help` and `--version` work even with invalid settings.
         Err(help) if !help.use_stderr() => help,
         _ => usage_error(&problem),
     };
     let described = command::<P>(config_variable);
-    // `env` cannot be listed, and need not be the environment of this process.
+    // `env` cannot be enumerated, so take the process's variable names and keep those that `env` has.
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let misspelt = near_misses(&described, config_variable, names.filter(|name| env(name).is_some()));
     if !misspelt.is_empty() {
@@ -107,7 +104,7 @@ pub fn read_adapted<P: CommandFactory + FromArgMatches>(
 }
 
 fn with_bounded_value(mut error: Error) -> Error {
-    // Our own checks name the flag and the value themselves.
+    // A `FieldError` already names the flag and the value.
     if let Some(wrong) = error.source().and_then(|source| source.downcast_ref::<FieldError>()) {
         return usage_error(&abridged(&wrong.to_string(), QUOTE_BYTES_MAX));
     }
@@ -118,7 +115,7 @@ fn with_bounded_value(mut error: Error) -> Error {
     error
 }
 
-/// A program's command line as help and completions show it: with `--config`, and with what [`read`] does.
+/// Returns the program's command for help and completions, with `--config` and a note on precedence.
 pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     let command = P::command().version(Build::current().to_string()).mut_args(as_switch);
     let has_commands = command.has_subcommands();
@@ -140,8 +137,8 @@ pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     command.next_help_heading(Resettable::from(heading.map(Str::from))).arg(config).after_help(help)
 }
 
-/// Makes a flag with `value_name = "BOOL"` a switch: off by default, on if given alone, and with an optional value, so that the
-/// command line can turn off what the file turns on. An `Option<bool>` gets no default.
+/// Turns a flag with `value_name = "BOOL"` into a switch with an optional value, so that the command line can
+/// turn off what the file turns on. It defaults to false, unless it is an `Option<bool>`.
 fn as_switch(arg: Arg) -> Arg {
     if !matches!(arg.get_value_names(), Some([name]) if name.as_str() == "BOOL") {
         return arg;
@@ -155,25 +152,23 @@ fn as_switch(arg: Arg) -> Arg {
         .value_parser(BoolishValueParser::new())
 }
 
-/// An error of wrong use that shows where to read on.
+/// Returns a usage error that points to `--help`.
 pub fn usage_error(problem: &(impl std::fmt::Display + ?Sized)) -> Error {
     Error::raw(ErrorKind::ValueValidation, format!("{problem}\n\nFor more information, try '--help'.\n"))
 }
 
-/// Prints the error, or the help that was asked for, and returns the exit code that goes with it. A standard error that takes
-/// nothing does not stop the program.
+/// Prints the error or the requested help, and returns the exit code. Never blocks on standard error.
 pub fn report(error: &Error) -> ExitCode {
     if error.use_stderr() {
         holdfast_logging::lines(error.render().to_string().trim_end());
     } else {
-        // Where stdout is closed there is no one to read the help.
+        // Ignore the error: if stdout is closed, nobody can read the help.
         let _ = error.print();
     }
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
 }
 
-/// The value of `--config`, wherever it stands before a `--`. It is needed before clap parses the command line, since the
-/// file changes the defaults.
+/// Returns the value of `--config` before any `--`. It is needed before clap parses, to set the defaults.
 fn config_flag(args: &[OsString]) -> Option<OsString> {
     let mut rest = args.iter().skip(1).take_while(|arg| *arg != "--");
     while let Some(arg) = rest.next() {
@@ -188,12 +183,12 @@ fn config_flag(args: &[OsString]) -> Option<OsString> {
 }
 
 fn parse_table(text: &str) -> Result<DeTable<'_>, String> {
-    // Without a file, no parser's thread is started.
+    // Skip the parser's thread if there is no settings file.
     if text.is_empty() {
         return Ok(DeTable::new());
     }
     parse_toml(text).map_err(|TomlError { line, cause }| {
-        // Text that was copied from a web page or a word processor looks right, but is not TOML.
+        // Hint at curly quotes and non-ASCII spaces, which come with text pasted from a web page or document.
         let hint = match text.lines().nth(line - 1).unwrap_or_default() {
             line if line.contains(['“', '”', '‘', '’']) => "; the line has curly quotes",
             line if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
@@ -205,8 +200,8 @@ fn parse_table(text: &str) -> Result<DeTable<'_>, String> {
     })
 }
 
-/// Makes what the environment and `file` say the defaults of `command`'s flags, and does the same for its subcommands.
-/// `prefix` begins the names of its variables, and `path` its names in the file.
+/// Sets the defaults of `command` and its subcommands from the environment and `file`. `prefix` is the prefix
+/// of its variable names, and `path` that of its keys in the file.
 fn with_defaults(
     command: Command,
     mut file: DeTable<'_>,
@@ -218,11 +213,12 @@ fn with_defaults(
     let mut problem = None;
     let mut command = command.mut_args(|mut arg| {
         let Some(long) = arg.get_long().map(str::to_owned) else { return arg };
-        // Which file to read cannot be said in the file.
+        // `--config` cannot be set from the settings file itself.
         if long == "config" {
             return arg;
         }
-        // clap must not read a flag's second variable, or it would override our variable and the file.
+        // Hide a flag's fallback variable from clap, or it would override the `HOLDFAST_` variable and the
+        // file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {
@@ -258,7 +254,8 @@ fn with_defaults(
             Some(_) => return Err(format!("{path}{name} must be a table")),
         };
         command = command.mut_subcommand(&name, |sub| {
-            // Only a subcommand that was typed needs its defaults, but the file is always checked.
+            // Skip subcommands that were not typed, unless the file has settings for them that need
+            // validating.
             let is_typed = |name: &str| args.iter().any(|arg| arg == name);
             if table.is_empty() && !is_typed(&name) && !sub.get_all_aliases().any(is_typed) {
                 return sub;
@@ -279,8 +276,8 @@ fn with_defaults(
     }
 }
 
-/// Whether `value`, from `RUST_LOG`, can be used; logs a warning if not. The variable is often set for other programs, so it
-/// must not keep this one from starting.
+/// Returns whether `value` from `RUST_LOG` is a valid filter, and only warns if not. The variable is often
+/// set for other programs, so it must not keep this one from starting.
 fn is_log_filter(value: &std::ffi::OsStr) -> bool {
     let problem = match value.to_str().map(str::parse::<Filter>) {
         Some(Ok(_)) => return true,
@@ -291,17 +288,17 @@ fn is_log_filter(value: &std::ffi::OsStr) -> bool {
     false
 }
 
-/// `data-dir` under `HOLDFAST` is `HOLDFAST_DATA_DIR`.
+/// Returns a setting's variable name: `data-dir` under `HOLDFAST` is `HOLDFAST_DATA_DIR`.
 fn variable(prefix: &str, name: &str) -> String {
     format!("{prefix}_{}", name.replace('-', "_").to_uppercase())
 }
 
-/// In TOML a name may also be written with underscores.
+/// Removes the setting `name` from `table`, accepting underscores in place of dashes.
 fn take<'a>(table: &mut DeTable<'a>, name: &str) -> Option<DeValue<'a>> {
     table.remove(name).or_else(|| table.remove(name.replace('-', "_").as_str())).map(Spanned::into_inner)
 }
 
-/// The value as it would be written on the command line, or what is wrong with it.
+/// Converts a TOML value to its command-line strings, or returns why it is invalid.
 fn texts(value: &DeValue<'_>, arg: &Arg) -> Result<Vec<OsString>, String> {
     let text = match value {
         DeValue::String(text) => text.to_string(),
@@ -310,7 +307,7 @@ fn texts(value: &DeValue<'_>, arg: &Arg) -> Result<Vec<OsString>, String> {
         }
         DeValue::Boolean(truth) => truth.to_string(),
         DeValue::Float(float) => {
-            // `pool = 1.0` must not name the pool "1".
+            // Reject a float for a string flag: `pool = 1.0` must not name the pool "1".
             let parsed = arg.get_value_parser().type_id();
             if parsed == TypeId::of::<String>() || parsed == TypeId::of::<PathBuf>() {
                 return Err("must be a string: put it in quotes".to_owned());

@@ -4,24 +4,23 @@ use holdfast_logging::abridged;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// Most tables and arrays around a value, including the file's own table.
+/// Maximum nesting of tables and arrays, including the root table.
 const DEPTH_MAX: usize = 16;
-/// The parser nests up to 80 dotted keys in each of 80 inline tables. It drops such a tree by recursion, also
-/// within the parser after a syntax error, which takes several MiB of stack in an unoptimised build.
+/// Stack size of the parser's thread. The parser allows 80 dotted keys in each of 80 nested inline tables,
+/// and dropping such a tree recursively takes several MiB in a debug build.
 const PARSER_STACK_BYTES: usize = 32 * 1024 * 1024;
-/// How much of a key an error quotes.
+/// Maximum bytes of a TOML key to quote in an error.
 pub(crate) const KEY_BYTES_MAX: usize = 128;
 
-/// Why a text is not TOML. It never quotes a value, which may be a secret.
+/// A TOML parse error. It never quotes a value, which may be a secret.
 #[derive(Debug)]
 pub struct TomlError {
-    /// Counted from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// The cause, without the line.
     pub cause: String,
 }
 
-/// Returns a table that is shallow enough to be walked by recursion.
+/// Parses `text`, rejecting tables that are nested too deeply to walk recursively.
 pub fn parse_toml(text: &str) -> Result<DeTable<'_>, TomlError> {
     let error_at = |offset: usize, cause: String| TomlError {
         line: 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count(),
@@ -48,7 +47,7 @@ pub fn parse_toml(text: &str) -> Result<DeTable<'_>, TomlError> {
     })
 }
 
-/// Returns the offset of a value below [`DEPTH_MAX`], and descends no further.
+/// Returns the offset of the first value that is nested deeper than [`DEPTH_MAX`].
 fn too_deep(value: &Spanned<DeValue<'_>>, depth: usize) -> Option<usize> {
     match value.get_ref() {
         _ if depth > DEPTH_MAX => Some(value.span().start),

@@ -1,4 +1,4 @@
-//! Parsers for the values of flags. Each gets the name of its flag and returns errors that begin with it.
+//! Parsers for flag values. Each takes the flag's name, to prefix its errors.
 
 use holdfast_types::address::check_host_port;
 use holdfast_types::quantity::{parse_duration_ms, parse_size_bytes};
@@ -11,7 +11,7 @@ use std::str::FromStr;
 const DURATION_UNITS: [(&str, u64); 4] = [("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 const SIZE_UNITS: [(&str, u64); 4] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10), ("", 1)];
 
-/// A text that one of the checks of `holdfast-types` accepts.
+/// Returns a parser for a string that is validated by `check`.
 pub fn checked(
     flag: &'static str,
     check: fn(&'static str, &str) -> Result<(), FieldError>,
@@ -34,7 +34,7 @@ pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     Ok(lease)
 }
 
-/// A whole number within `bounds`.
+/// Returns a parser for a whole number within `bounds`.
 pub fn number<T: FromStr + PartialOrd + Debug + Clone>(
     flag: &'static str,
     bounds: RangeInclusive<T>,
@@ -48,7 +48,7 @@ pub fn number<T: FromStr + PartialOrd + Debug + Clone>(
     }
 }
 
-/// A duration such as `200ms` or `1h30m` within `bounds_ms`, in milliseconds.
+/// Returns a parser for a duration such as `200ms` or `1h30m` within `bounds_ms`, in milliseconds.
 pub fn duration_ms(
     flag: &'static str,
     bounds_ms: RangeInclusive<u64>,
@@ -59,7 +59,7 @@ pub fn duration_ms(
     }
 }
 
-/// A size such as `1048576`, `64MB` or `1.5MiB`, in bytes; at most `bytes_max`.
+/// Returns a parser for a size such as `1048576`, `64MB` or `1.5MiB`, of at most `bytes_max` bytes.
 pub fn size_bytes(flag: &'static str, bytes_max: u64) -> impl Fn(&str) -> Result<u64, FieldError> + Clone {
     move |text| {
         let problem = match parse_size_bytes(text) {
@@ -71,10 +71,10 @@ pub fn size_bytes(flag: &'static str, bytes_max: u64) -> impl Fn(&str) -> Result
     }
 }
 
-/// An address to listen on. A name is looked up, and the first address that it has is taken.
+/// Returns a parser for a listen address. A host name is resolved to its first address.
 pub fn listen_addr(flag: &'static str) -> impl Fn(&str) -> Result<SocketAddr, FieldError> + Clone {
     move |text| {
-        // Also with port 0, for which the system chooses one.
+        // Accept any literal socket address, including port 0, for which the system chooses a port.
         if let Ok(address) = text.parse() {
             return Ok(address);
         }
@@ -86,12 +86,12 @@ pub fn listen_addr(flag: &'static str) -> impl Fn(&str) -> Result<SocketAddr, Fi
     }
 }
 
-/// A duration in the largest unit that leaves no rest: `1h`, `90s`, `1500ms`.
+/// Formats a duration in the largest unit that divides it evenly: `1h`, `90s`, `1500ms`.
 pub fn duration_text(ms: u64) -> String {
     in_units(ms, DURATION_UNITS)
 }
 
-/// A size in the largest unit that leaves no rest: `64MiB`, `1000`.
+/// Formats a size in the largest unit that divides it evenly: `64MiB`, `1000`.
 pub fn size_text(bytes: u64) -> String {
     in_units(bytes, SIZE_UNITS)
 }

@@ -34,13 +34,13 @@ impl SocketDiag {
         let open = || {
             let socket =
                 Socket::new(libc::AF_NETLINK.into(), Type::DGRAM, Some(libc::NETLINK_SOCK_DIAG.into()))?;
-            // The kernel has responded by the time a request is sent.
+            // A read never needs to block, because the kernel responds before `send` returns.
             socket.set_nonblocking(true)?;
             Ok(Self(socket))
         };
         let Some(pid) = pid else { return open() };
         let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-        // On a new thread, so that nothing else ever runs in that namespace.
+        // Enter the namespace on a throwaway thread, so that nothing else ever runs in it.
         let opening = thread::Builder::new().spawn(move || {
             setns(namespace, CloneFlags::CLONE_NEWNET)?;
             open()
@@ -48,23 +48,23 @@ impl SocketDiag {
         opening.join().map_err(|_| io::Error::other("the thread has panicked"))?
     }
 
-    /// The bytes that `peer` has acknowledged to `local`, if the connection exists and the kernel tells.
+    /// Returns the bytes that `peer` has acknowledged to `local`, if the kernel reports the connection.
     pub fn bytes_acked(&self, local: SocketAddr, peer: SocketAddr) -> Option<u64> {
         let response = self.look_up(local, peer)?;
         Some(u64::from_ne_bytes(*tcp_info(&response)?.get(BYTES_ACKED_AT..)?.first_chunk()?))
     }
 
-    /// The user who created the socket at `local`, if it is connected to `peer` and a process still has it open.
+    /// Returns the uid that created the socket at `local`, if it is connected to `peer` and still open.
     pub(crate) fn owner(&self, local: SocketAddr, peer: SocketAddr) -> Option<u32> {
         let response = self.look_up(local, peer)?;
         let u32_at = |at: usize| Some(u32::from_ne_bytes(*response.get(at..)?.first_chunk()?));
-        // Without such a connection the kernel describes a listener at `local`. A closed socket has no inode, and may
-        // be reported as root's.
+        // Require a connected state, since the kernel falls back to describing a listener at `local`. Require
+        // an inode, since a closed socket has none and may be reported as root's.
         let is_open = CONNECTED_STATES.contains(response.get(STATE_AT)?) && u32_at(INODE_AT)? != 0;
         u32_at(UID_AT).filter(|_| is_open)
     }
 
-    /// Returns `None` if the kernel responds with an error.
+    /// Queries the kernel about one connection. Returns `None` on an error response.
     fn look_up(&self, local: SocketAddr, peer: SocketAddr) -> Option<Vec<u8>> {
         self.0.send(&request(local, peer)).ok()?;
         let mut response = vec![0; RESPONSE_BYTES_MAX];
@@ -74,7 +74,7 @@ impl SocketDiag {
     }
 }
 
-/// Looks up one connection, so the kernel walks no table.
+/// Builds a request for exactly one connection, so that the kernel need not scan its table.
 fn request(local: SocketAddr, peer: SocketAddr) -> Vec<u8> {
     let family = if local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let padded = |address: SocketAddr| match address.ip() {

@@ -1,6 +1,4 @@
-//! TCP sockets on this machine: which user owns the other end of a connection, and ports that are reserved for one user.
-//!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! Local TCP sockets: finds the user who owns a connection's peer, and reserves ports for one user.
 
 mod diag;
 mod owner;

@@ -15,7 +15,7 @@ pub fn is_from_owner(stream: &impl AsFd) -> bool {
         .is_some_and(|uid| uid == 0 || uid == geteuid().as_raw() || is_sudo_user(uid))
 }
 
-/// Fails where [`is_from_owner`] would refuse everyone.
+/// Checks that the kernel reports socket owners. Without that, [`is_from_owner`] refuses everyone.
 pub fn check_owners_are_known() -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let _client = TcpStream::connect(listener.local_addr()?)?;
@@ -32,7 +32,7 @@ fn peer_uid(socket: &SockRef<'_>) -> Option<u32> {
     };
     let peer = canonical(socket.peer_addr()).filter(|peer| peer.ip().is_loopback())?;
     let uid = SocketDiag::open(None).ok()?.owner(peer, canonical(socket.local_addr())?)?;
-    // After a reset, a new connection of another user may have had the same addresses during the lookup.
+    // Recheck that the connection is alive: after a reset, the lookup may have found another user's socket.
     socket.peer_addr().is_ok().then_some(uid)
 }
 

@@ -9,12 +9,11 @@ use std::net::{Shutdown, SocketAddr};
 use std::os::fd::OwnedFd;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that wait to be accepted.
 const BACKLOG: u32 = 1024;
 
 /// Reserves `address` until the result is dropped. Only [`bind`] can take it meanwhile.
 pub fn reserve(address: SocketAddr) -> io::Result<OwnedFd> {
-    // Listening once ends the kernel's shortcut that admits every socket with `SO_REUSEADDR`.
+    // Listen once, to clear the kernel's fast path that lets any socket with `SO_REUSEADDR` bind the port.
     let socket = Socket::from(std::net::TcpListener::bind(address)?);
     socket.set_reuse_address(false)?;
     socket.set_reuse_port(true)?;
@@ -22,10 +21,10 @@ pub fn reserve(address: SocketAddr) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// Takes an address that is free or [reserved](reserve) for this user, without listening on it.
+/// Binds an address that is free or [reserved](reserve) for this user, without listening on it.
 pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    // Otherwise the connections of an earlier process block the address.
+    // Set `SO_REUSEADDR`, or an earlier process's lingering connections would block the address.
     socket.set_reuseaddr(true)?;
     // `SO_REUSEPORT` is set only on the second attempt, so that two servers never share an unreserved port.
     if socket.bind(address).is_err() {
@@ -35,7 +34,7 @@ pub fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Listens on an address as [`bind`] takes it.
+/// Binds `address` with [`bind`], and listens on it.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     bind(address)?.listen(BACKLOG)
 }

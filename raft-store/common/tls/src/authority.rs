@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-/// How long before its creation a certificate is valid already, for machines whose clocks are behind.
+/// How far certificates are backdated, for machines whose clocks are behind.
 const VALID_BEFORE: Duration = Duration::from_secs(24 * 60 * 60);
-/// The purpose in the name of an authority that was made without one.
+/// The default purpose in a CA's name.
 const TRIAL: &str = "trial";
 
 /// A certificate and its key.
@@ -21,13 +21,13 @@ const TRIAL: &str = "trial";
 pub struct Issued {
     /// The certificate, in PEM.
     pub certificate: String,
-    /// The same in DER.
+    /// The certificate, in DER.
     pub der: Vec<u8>,
     /// The key, in PEM.
     pub key: String,
 }
 
-/// Makes a P-256 key. rcgen's default is P-384, whose signatures take many times as long.
+/// Generates a P-256 key. rcgen's default is P-384, whose signatures are many times slower.
 fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
@@ -37,13 +37,13 @@ fn new_key() -> Result<KeyPair, Error> {
 pub struct PublicKey(Vec<u8>);
 
 impl PublicKey {
-    /// Makes a key pair, and returns its private key in PEM too.
+    /// Generates a key pair, and returns the public key and the private key in PEM.
     pub fn generate() -> Result<(Self, String), Error> {
         let key = new_key()?;
         Ok((Self(key.public_key_raw().to_vec()), key.serialize_pem()))
     }
 
-    /// Reads what [`Self::to_hex`] has written.
+    /// Parses the output of [`Self::to_hex`].
     pub fn from_hex(text: &str) -> Option<Self> {
         hex::decode(text).ok().filter(|point| point.len() == 65 && point.first() == Some(&4)).map(Self)
     }
@@ -63,11 +63,10 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// Issues certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// Depends on purpose and key alone, so that an authority can be opened again by them. Two authorities must not have the same
-/// name: otherwise a certificate of one looks like a damaged one of the other.
+/// Returns a CA's parameters. They depend only on `purpose` and `key`, so the CA can be reopened from those.
+/// The name includes the key id, or another CA's certificates would look like damaged ones of this CA.
 fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = hex::encode(params.key_identifier(key).into_iter().take(8).collect::<Vec<_>>());
@@ -78,7 +77,7 @@ fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
 }
 
 impl Authority {
-    /// Makes an authority for trials and its own certificate, which is valid until then.
+    /// Creates a CA for trying Holdfast out, with a certificate that is valid until `until`.
     pub fn create(until: SystemTime) -> Result<(Self, Issued), Error> {
         Self::create_for(TRIAL, &[], until)
     }
@@ -100,32 +99,31 @@ impl Authority {
         Ok((Self(Issuer::new(authority(purpose, &key), key)), own))
     }
 
-    /// Opens an authority that was made by [`Self::create`], by its key in PEM.
+    /// Opens a CA that was made by [`Self::create`], given its key in PEM.
     pub fn open(key: &str) -> Result<Self, Error> {
         Self::open_for(TRIAL, key)
     }
 
-    /// Opens one that was made by [`Self::create_for`].
+    /// Opens a CA that was made by [`Self::create_for`], given its purpose and key.
     pub fn open_for(purpose: &str, key: &str) -> Result<Self, Error> {
         let key = KeyPair::from_pem(key)?;
         Ok(Self(Issuer::new(authority(purpose, &key), key)))
     }
 
-    /// Issues a certificate for host names and IP addresses, to connect with as well as to be connected to. It is valid
-    /// until then.
+    /// Issues a client and server certificate for the host names and IP addresses in `names`.
     pub fn issue(&self, names: &[&str], until: SystemTime) -> Result<Issued, Error> {
         let key = new_key()?;
         let names = names.iter().map(|name| (*name).to_owned()).collect();
         Ok(issued(&leaf(names, until)?.signed_by(&key, &self.0)?, &key))
     }
 
-    /// As [`Self::issue`], for a key that was made elsewhere. Returns the certificate in PEM.
+    /// Like [`Self::issue`], but for an existing public key. Returns the certificate in PEM.
     pub fn sign(&self, names: Vec<String>, key: &PublicKey, until: SystemTime) -> Result<String, Error> {
         Ok(leaf(names, until)?.signed_by(key, &self.0)?.pem())
     }
 }
 
-/// Whether this private key is that of this certificate. Both are in PEM.
+/// Returns whether the private `key` belongs to `certificate`. Both are in PEM.
 pub fn is_key_of(key: &str, certificate: &str) -> bool {
     let (Ok(key), Ok(certificate)) =
         (KeyPair::from_pem(key), CertificateDer::from_pem_slice(certificate.as_bytes()))
@@ -150,7 +148,6 @@ fn issued(certificate: &Certificate, key: &KeyPair) -> Issued {
 }
 
 fn valid(mut params: CertificateParams, until: SystemTime) -> CertificateParams {
-    // A clock before 1970 is of no use for certificates anyway.
     let time = |at: SystemTime| {
         date_time_ymd(1970, 1, 1) + at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     };

@@ -11,24 +11,23 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
 
-/// How the names of the CAs begin that `holdfast init` and `holdfast certs` create for proxies.
+/// Name prefixes of the proxy CAs that `holdfast init` and `holdfast certs` create.
 const OWN_ISSUERS: [&str; 2] = ["CN=Holdfast proxy CA ", "CN=Holdfast trial CA "];
 /// The bytes that fill a PEM line of 64 characters.
 const LINE_BYTES: usize = 48;
 
-/// A chain with the key of its first certificate, which the fields describe.
+/// A certificate chain with its private key. The public fields describe the leaf certificate.
 pub struct Bundle {
-    /// The DNS names in its subjectAltName, in lower case, including wildcards. There may be none.
+    /// The DNS names in the subjectAltName, in lower case, including wildcards. May be empty.
     pub names: Vec<String>,
-    /// When it becomes valid, in milliseconds since 1970.
+    /// When the certificate becomes valid, in milliseconds since 1970.
     pub not_before_ms: u64,
-    /// When it expires, in milliseconds since 1970.
+    /// When the certificate expires, in milliseconds since 1970.
     pub not_after_ms: u64,
-    /// The distinguished name of its CA.
+    /// The distinguished name of the issuing CA.
     pub issuer: String,
-    /// Whether its issuer is its subject.
     pub is_self_signed: bool,
-    /// The SHA-256 of its DER, in hexadecimal.
+    /// The SHA-256 of the certificate's DER, in hexadecimal.
     pub fingerprint: String,
     pub(crate) certified: Arc<CertifiedKey>,
     key: PrivateKeyDer<'static>,
@@ -41,8 +40,8 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// Reads a chain, and a key before or after it. Neither the dates nor the issuer are checked. The error
-    /// never quotes the text.
+    /// Parses a chain and its key, in either order. Checks neither dates nor issuer. Errors never quote
+    /// `pem`.
     pub fn parse(pem: &str) -> Result<Self, String> {
         let text = normalise(pem);
         Self::new(parse_chain(&text)?, parse_key(&text)?)
@@ -77,23 +76,23 @@ impl Bundle {
         })
     }
 
-    /// Whether one of its names matches `host`, which must be in lower case.
+    /// Returns whether the certificate is valid for `host`, which must be in lower case.
     pub fn covers(&self, host: &str) -> bool {
         let wildcard = wildcard_of(host);
         self.names.iter().any(|name| name == host || Some(name) == wildcard.as_ref())
     }
 
-    /// Whether Holdfast has created its CA, so that browsers do not trust it by default.
+    /// Returns whether the issuer is a CA created by Holdfast, which browsers do not trust by default.
     pub fn is_from_own_ca(&self) -> bool {
         OWN_ISSUERS.iter().any(|own| self.issuer.starts_with(own))
     }
 
-    /// The certificates, without the key or any comments.
+    /// Returns the chain in PEM, without the key or any comments.
     pub fn chain_pem(&self) -> String {
         self.certified.cert.iter().map(|der| section("CERTIFICATE", der)).collect()
     }
 
-    /// The private key, in the encoding in which it was given.
+    /// Returns the private key in PEM, in its original encoding.
     pub fn key_pem(&self) -> String {
         let label = match self.key {
             PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
@@ -104,7 +103,7 @@ impl Bundle {
     }
 }
 
-/// The only wildcard that matches `host`, since `*` stands for exactly one label.
+/// Returns the only wildcard name that matches `host`, since `*` stands for exactly one label.
 pub fn wildcard_of(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }

@@ -1,4 +1,4 @@
-//! The side that connects to controllers.
+//! The TLS client for connections to controllers.
 
 use crate::error::TlsError;
 use crate::files::{provider, read_chain, read_key};
@@ -24,8 +24,8 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Trusts the CAs in the file `ca`, or else those that the system trusts. `certificate` is a file with a certificate and
-    /// its key, for servers that demand one. A change of `ca` applies to the next connection.
+    /// Trusts the CAs in the file `ca`, or else the system's. `certificate` is a file with a client
+    /// certificate and its key. A change of the `ca` file applies to the next connection.
     pub fn new(ca: Option<&Path>, certificate: Option<&Path>) -> Result<Self, TlsError> {
         let path = certificate.or(ca).unwrap_or(Path::new(""));
         let builder = ClientConfig::builder_with_provider(provider())
@@ -42,7 +42,7 @@ impl ClientTls {
         Ok(Self(Arc::new(config)))
     }
 
-    /// Trusts no server. It is for an HTTP client that only requests `http://` URLs.
+    /// Returns a configuration that trusts no server, for a client that only requests `http://` URLs.
     #[doc(hidden)]
     pub fn without_cas() -> Self {
         #[expect(clippy::expect_used, reason = "the provider and the versions are constants")]
@@ -52,12 +52,12 @@ impl ClientTls {
         Self(Arc::new(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth()))
     }
 
-    /// For HTTP clients that connect by themselves.
+    /// Returns the rustls configuration, for HTTP clients that open their own connections.
     pub fn config(&self) -> ClientConfig {
         (*self.0).clone()
     }
 
-    /// The handshake on a new connection to `host`, a name or an IP address without brackets.
+    /// Performs the TLS handshake on `stream` with `host`, a name or an IP address without brackets.
     pub async fn connect<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,

@@ -1,30 +1,26 @@
-//! What goes wrong with TLS, in words for an operator.
+//! TLS errors, worded for an operator.
 
 use std::io;
 use std::path::PathBuf;
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError, Error, InconsistentKeys};
 
-/// How to get a certificate that is accepted.
+/// The advice for replacing a rejected certificate.
 const REISSUE: &str = "create one with `holdfast certs`, or with `openssl req -x509 -addext basicConstraints=CA:FALSE \
                        -addext subjectAltName=DNS:HOST,IP:ADDRESS` and give that file as the CA too";
 
 /// Why certificates can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file can't be read, or lacks what it should hold.
+    /// A file can't be read, or lacks the expected PEM section.
     #[error("{path}: {problem}", path = path.display())]
     File {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         problem: String,
     },
-    /// The certificate and the key do not fit together, or are of a kind that is not supported.
+    /// The certificate and the key do not match, or are of an unsupported type.
     #[error("the certificate {path} can't be used: {problem}", path = path.display())]
     Unusable {
-        /// The file with the certificate.
         path: PathBuf,
-        /// What is wrong with it.
         problem: String,
     },
 }
@@ -34,7 +30,7 @@ impl TlsError {
         Self::File { path: path.into(), problem }
     }
 
-    /// For a certificate that rustls does not take together with its key.
+    /// Creates the error for a certificate and key that rustls rejects as a pair.
     pub(crate) fn with_key(path: impl Into<PathBuf>, error: &Error) -> Self {
         Self::Unusable { path: path.into(), problem: key_problem(error) }
     }
@@ -44,7 +40,7 @@ impl TlsError {
     }
 }
 
-/// Why rustls does not take a certificate together with its key.
+/// Explains why rustls rejects a certificate and key as a pair.
 pub(crate) fn key_problem(error: &Error) -> String {
     match error {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
@@ -54,14 +50,14 @@ pub(crate) fn key_problem(error: &Error) -> String {
     }
 }
 
-/// What an error means if TLS caused it; none if it did not. "It" is the other side of the connection.
+/// Explains `error` if TLS caused it, and otherwise returns `None`. The text calls the peer "it".
 pub fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<Error>() {
             return Some(text(error));
         }
-        // An `io::Error` names the cause of its content as its source, and not the content.
+        // `io::Error::source` skips the wrapped error, so unwrap it with `get_ref`.
         let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         cause = match inner {
             Some(inner) => Some(inner),
@@ -109,7 +105,7 @@ fn certificate(error: &CertificateError) -> String {
         E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
             "its certificate is not issued for this use (extended key usage)".to_owned()
         }
-        // rustls passes these on as errors of webpki, which it does not export.
+        // Match by text, since rustls wraps these webpki errors without exporting their type.
         E::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
             format!("its certificate is a CA's (CA:TRUE), as self-signed ones are by default: {REISSUE}")
         }
@@ -120,10 +116,10 @@ fn certificate(error: &CertificateError) -> String {
     }
 }
 
-/// The names for which a certificate is issued that was refused for its names.
+/// Extracts a certificate's names from a name mismatch `error`.
 pub(crate) fn issued_for(error: &CertificateError) -> Vec<String> {
     let CertificateError::NotValidForNameContext { presented, .. } = error else { return Vec::new() };
-    // They look like `DnsName("a")` and `IpAddress(10.0.0.1)`.
+    // rustls formats the names as `DnsName("a")` and `IpAddress(10.0.0.1)`.
     let name = |text: &String| text.split(['(', ')', '"']).rfind(|part| !part.is_empty()).map(str::to_owned);
     presented.iter().filter_map(name).collect()
 }

@@ -17,8 +17,7 @@ use tokio_rustls::rustls::{CertificateError, Error, RootCertStore};
 /// Largest PEM file, in bytes. A system's bundle of CAs has less than 1 MiB.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// The cryptography of all connections. Unlike rustls's default order, which begins with P-384, this one
-/// begins with X25519, because that takes a fraction of the CPU.
+/// Returns the crypto provider for all connections. It prefers X25519 to the far more expensive P-384.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     let kx_groups = || vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
@@ -32,7 +31,7 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_pem(path: &Path) -> Result<String, TlsError> {
-    // Comments between sections may be in any encoding.
+    // Decode lossily, since comments between PEM sections may be in any encoding.
     let text = File::open(path).and_then(|file| read_text_lossy(file, FILE_BYTES_MAX));
     Ok(normalise(&text.map_err(|error| TlsError::file(path, error.to_string()))?))
 }
@@ -45,13 +44,13 @@ pub(crate) fn normalise(pem: &str) -> String {
     text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
-/// Why the `wanted` section can't be read from `text`. The parser's own messages may quote a private key.
+/// Explains why the `wanted` section can't be read from `text`. The parser's own errors may quote a key.
 fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
     let found =
         ["CERTIFICATE REQUEST", "CERTIFICATE", "OPENSSH PRIVATE KEY", "PRIVATE KEY", "PUBLIC KEY", "PKCS7"]
             .into_iter()
             .find(|label| text.contains(&format!(" {label}-----")));
-    // PKCS #8, and OpenSSL's older form, whose headers also make a certificate in the file unreadable.
+    // Detect both PKCS #8 encryption and OpenSSL's older form, whose headers also break reading certificates.
     let is_encrypted = (wanted == "PRIVATE KEY" && text.contains("-----BEGIN ENCRYPTED PRIVATE KEY"))
         || text.contains("Proc-Type: 4,ENCRYPTED");
     match (error, found) {
@@ -76,7 +75,7 @@ fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
     }
 }
 
-/// The certificates of a file, in their order. There is at least one.
+/// Reads a file's certificates in order. Fails if there are none.
 pub(crate) fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     parse_chain(&read_pem(path)?).map_err(|problem| TlsError::file(path, problem))
 }
@@ -98,8 +97,8 @@ pub fn expiry(path: &Path) -> Option<SystemTime> {
 
 fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     let certificate = ParsedCertificate::try_from(certificate).ok()?;
-    // The library names the end of a certificate only when it refuses one that has expired, so it is asked about a time when
-    // all have. It looks at that before it looks for a CA.
+    // rustls reveals `not_after` only in an expiry error, so verify at the end of time. It checks expiry
+    // before it looks for a CA.
     let never = UnixTime::since_unix_epoch(Duration::MAX);
     match verify_server_cert_signed_by_trust_anchor(&certificate, &RootCertStore::empty(), &[], never, &[]) {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
@@ -109,7 +108,7 @@ fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     }
 }
 
-/// The first key of a file.
+/// Reads the first private key in a file.
 pub(crate) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     parse_key(&read_pem(path)?).map_err(|problem| TlsError::file(path, problem))
 }
@@ -118,7 +117,6 @@ pub(crate) fn parse_key(text: &str) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| problem(text, "PRIVATE KEY", &error))
 }
 
-/// The CAs of a file.
 pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in read_chain(path)? {
@@ -127,14 +125,14 @@ pub(crate) fn read_roots(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-/// The CAs that the system trusts, or only those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
+/// Loads the system's trusted CAs, or only those in `SSL_CERT_FILE` and `SSL_CERT_DIR` if either is set.
 pub(crate) fn system_roots() -> RootCertStore {
     let found = rustls_native_certs::load_native_certs();
     if let ([], [error, ..]) = (&found.certs[..], &found.errors[..]) {
         tracing::warn!("cannot read the system's trusted CAs: {error}");
     }
     let mut roots = RootCertStore::empty();
-    // Some systems trust certificates of a kind that is not supported here.
+    // Skip unparsable certificates, since some systems trust kinds that rustls does not support.
     roots.add_parsable_certificates(found.certs);
     roots
 }

@@ -1,6 +1,6 @@
 //! TLS for all connections of Holdfast.
 //!
-//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//! This crate is internal. Its items may change, unless `holdfast-client` re-exports them.
 //!
 //! ```text
 //!   PEM files ──▶ Reloading ──┬──▶ ServerTls    serves clients: the API, the proxy
@@ -11,9 +11,9 @@
 //!
 //! Invariants:
 //!
-//! 1. Certificates that can't be used never replace those in use. Connections that are open stay open.
-//! 2. A [`Stream`] without TLS does what its socket does: no copy, no allocation, no system call more.
-//! 3. The same problem has the same text each time, so that logs can leave out repetitions.
+//! 1. Unusable certificates never replace the current ones, and a reload leaves open connections alone.
+//! 2. A [`Stream`] without TLS adds no copy, allocation or system call to its socket.
+//! 3. The same problem always has the same text, so that logs can suppress repeats.
 
 #[cfg(any(test, feature = "authority"))]
 pub mod authority;

@@ -1,4 +1,4 @@
-//! TLS between controllers. Each side shows a certificate, and each checks that the other's is issued for it.
+//! Mutual TLS between controllers. Each side checks that the other's certificate names that member.
 
 use crate::error::{TlsError, explain, issued_for};
 use crate::files::{provider, read_chain, read_key, read_roots};
@@ -25,14 +25,14 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, version,
 };
 
-/// PEM files of a controller, for its connections with others.
+/// The PEM files that a controller uses for connections with its peers.
 #[derive(Debug, Clone)]
 pub struct PeerFiles {
     /// The member's certificate, followed by intermediate CAs. It is presented both as client and as server.
     pub certificate: PathBuf,
-    /// The key of its certificate.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The CAs of which one must have issued the certificate of each controller.
+    /// The CAs that are trusted to issue controllers' certificates.
     pub ca: PathBuf,
 }
 
@@ -40,13 +40,12 @@ pub struct PeerFiles {
 #[derive(Clone)]
 pub struct PeerTls {
     sides: Arc<Reloading<Sides>>,
-    /// See [`Self::set_own_names`].
     own_names: Arc<Mutex<Vec<String>>>,
 }
 
 struct Sides {
     server: ServerConfigs,
-    /// With a verifier that takes no name; each connection gets its own.
+    /// A template whose verifier accepts no name. Each connection clones it and sets its own verifier.
     client: ClientConfig,
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
@@ -86,7 +85,8 @@ impl PeerTls {
         sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
             let names = shared_names.lock().clone();
             match new.verify(&names) {
-                // If the old files fail too, they have expired, or peers trust other CAs than this member.
+                // Reject the new files only if the old ones pass. If both fail, peers may trust other CAs
+                // than ours.
                 Err(error) if old.verify(&names).is_ok() => {
                     let why = explain(&error).unwrap_or_default();
                     Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))
@@ -102,25 +102,24 @@ impl PeerTls {
         *self.own_names.lock() = names;
     }
 
-    /// Returns why the last reload has kept the old files. A restart would read the refused ones.
+    /// Returns why the last reload rejected the new files, which a restart would read.
     pub fn refused_reload(&self) -> Option<String> {
         self.sides.refusal.read().clone()
     }
 
-    /// For [`crate::keep_fresh`].
+    /// Returns the handle to pass to [`crate::keep_fresh`].
     pub fn certificates(&self) -> Arc<dyn Reload> {
         self.sides.clone()
     }
 
-    /// The handshake on a new connection to a controller, whose certificate must be issued for one of `names`: host names and
-    /// IP addresses.
+    /// Performs the client handshake. The peer's certificate must cover one of the hosts or IPs in `names`.
     pub async fn connect<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         names: Vec<String>,
         stream: T,
     ) -> io::Result<Stream<T>> {
         let sides = self.sides.current();
-        // Sent to no one: see `enable_sni` below.
+        // The server name is a placeholder that is never sent, since `enable_sni` is off.
         let host = ServerName::try_from("holdfast").map_err(io::Error::other)?;
         let mut config = sides.client.clone();
         config.dangerous().set_certificate_verifier(Arc::new(Verifier::new(sides.roots.clone(), names)));
@@ -128,8 +127,8 @@ impl PeerTls {
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// The handshake with a controller that has connected. For which names its certificate is issued is yet to be checked, by
-    /// [`check_names`], once it has said who it is.
+    /// Performs the server handshake. The caller must run [`check_names`] once the peer has identified
+    /// itself.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(&self, stream: T) -> io::Result<Stream<T>> {
         let hello = ClientHello::read(stream).await?;
         self.sides.current().server.finish(hello, None).await
@@ -151,13 +150,12 @@ fn sides(files: &PeerFiles) -> Result<Sides, TlsError> {
         .with_client_auth_cert(chain.clone(), read_key(key)?)
         .map_err(|error| unusable(&error))?;
     client.enable_sni = false;
-    // Certificates are checked on each connection.
+    // Disable session resumption, so that certificates are checked on each connection.
     client.resumption = Resumption::disabled();
     Ok(Sides { server: ServerConfigs::load(&server, &[])?, client, roots, chain })
 }
 
-/// Checks that a certificate is issued for one of these host names and IP addresses. The error holds those for which it is
-/// issued.
+/// Checks that `certificate` covers one of `names`. The error lists the names that it does cover.
 pub fn check_names(certificate: &CertificateDer<'_>, names: &[String]) -> Result<(), Vec<String>> {
     let checked = ParsedCertificate::try_from(certificate).and_then(|parsed| names_of(&parsed, names));
     checked.map_err(|error| match error {
@@ -166,7 +164,7 @@ pub fn check_names(certificate: &CertificateDer<'_>, names: &[String]) -> Result
     })
 }
 
-/// The error is that of the last name.
+/// Checks that `certificate` covers one of `names`. On failure, returns the error for the last name.
 fn names_of(certificate: &ParsedCertificate<'_>, names: &[String]) -> Result<(), rustls::Error> {
     let mut checked = Err(rustls::CertificateError::NotValidForName.into());
     for name in names.iter().filter_map(|name| ServerName::try_from(name.as_str()).ok()) {

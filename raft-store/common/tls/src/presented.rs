@@ -10,14 +10,13 @@ use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVe
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 
-/// Refuses every server, and keeps what it has presented. So no connection ever carries data.
+/// A verifier that records the server's chain and then rejects it, so the connection never carries data.
 #[derive(Debug, Default)]
 struct Recorder(Mutex<Vec<Vec<u8>>>);
 
 const REFUSED: Error = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
 
-/// The certificates, in DER, that the server at the other end presents. Nothing about them is verified.
-/// `sni` is the name to ask for.
+/// Returns the unverified DER chain that the server on `stream` presents for the name `sni`.
 pub async fn presented_chain(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     sni: Option<&str>,

@@ -1,4 +1,4 @@
-//! What is made of files, and made again when they change.
+//! Reloads certificates when their files change.
 
 use crate::error::TlsError;
 use crate::files::expiry;
@@ -10,30 +10,29 @@ use std::time::{Duration, SystemTime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// How often files are checked for changes.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// How long before its end a certificate is warned of, once a day.
+/// How long before a certificate's expiry the daily warnings begin.
 const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// When [`Reload::reload`] reads the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reread {
-    /// If they have changed, or the last attempt failed.
+    /// Only if the files have changed, or the last attempt failed.
     IfChanged,
     Always,
 }
 
-/// Certificates that can be read again.
+/// Certificates that can be reloaded from their files.
 pub trait Reload: Send + Sync {
-    /// Reads them again. If they can't be used, the old ones stay, and the log says why. May wait for a disk.
+    /// Rereads the files. If they are unusable, logs why and keeps the old certificates. Blocks on disk IO.
     fn reload(&self, when: Reread);
 
-    /// The file with the certificate in use, and when that expires, if it is known.
+    /// Returns the current certificate's file, and its expiry if known.
     fn expiry(&self) -> (&Path, Option<SystemTime>);
 }
 
-/// How often [`keep_fresh`] checks the files. A test of rotations shortens it by `HOLDFAST_TEST_RELOAD_MS`.
+/// Returns how often [`keep_fresh`] checks the files. Tests shorten it with `HOLDFAST_TEST_RELOAD_MS`.
 pub fn reload_interval() -> Duration {
     let given = std::env::var("HOLDFAST_TEST_RELOAD_MS").ok().and_then(|ms| ms.parse::<u64>().ok());
     given.map_or(CHECK_EVERY, |ms| Duration::from_millis(ms.max(1)).min(CHECK_EVERY))
@@ -66,7 +65,7 @@ pub async fn keep_fresh(certificates: Vec<Arc<dyn Reload>>) {
     }
 }
 
-/// What to say about a certificate that expires soon.
+/// Returns a warning if the certificate has expired or expires soon.
 fn warning((file, expiry): (&Path, Option<SystemTime>), now: SystemTime) -> Option<String> {
     let file = file.display();
     match expiry?.duration_since(now) {
@@ -83,7 +82,7 @@ fn warning((file, expiry): (&Path, Option<SystemTime>), now: SystemTime) -> Opti
     }
 }
 
-/// What tells a version of a file from the next.
+/// File metadata that is compared to detect a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Version {
     inode: u64,
@@ -96,20 +95,20 @@ fn version(path: &PathBuf) -> Option<Version> {
     Some(Version { inode: file.ino(), bytes: file.size(), modified: (file.mtime(), file.mtime_nsec()) })
 }
 
-/// How to make `T` of files.
+/// Builds a `T` by reading the files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 /// Decides whether the second value may replace the first.
 type Vet<T> = Box<dyn Fn(&T, &T) -> Result<(), TlsError> + Send + Sync>;
 
 /// A value that is built from files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
-    /// The first one names them all in the log.
+    /// The watched files. The first identifies the whole set in log lines.
     files: Vec<PathBuf>,
     make: Make<T>,
     pub(crate) vet: Option<Vet<T>>,
     current: RwLock<Arc<T>>,
     expiry: RwLock<Option<SystemTime>>,
-    /// Why the files are not in use. It is apart from `last`, whose lock is held while the disk is read.
+    /// Why the last reload was rejected. Kept apart from `last`, whose lock is held during disk IO.
     pub(crate) refusal: RwLock<Option<String>>,
     last: Mutex<Attempt>,
 }
@@ -118,13 +117,13 @@ pub(crate) struct Reloading<T> {
 #[derive(Debug, PartialEq, Eq)]
 struct Attempt {
     versions: Vec<Option<Version>>,
-    /// The cause may be transient while the file stays the same: ownership, a mode, a lack of descriptors.
+    /// The error, if the read failed. It is retried even for an unchanged file, since it may be transient.
     error: Option<String>,
 }
 
 impl<T> Reloading<T> {
     pub(crate) fn new(files: Vec<PathBuf>, make: Make<T>) -> Result<Self, TlsError> {
-        // Before they are read: a change meanwhile is noticed later.
+        // Record the versions before reading, so that a concurrent change is detected later.
         let last = Mutex::new(Attempt { versions: files.iter().map(version).collect(), error: None });
         let current = RwLock::new(Arc::new(make()?));
         let expiry = RwLock::new(files.first().and_then(|file| expiry(file)));
@@ -139,7 +138,7 @@ impl<T> Reloading<T> {
         self.files.first().map_or(Path::new(""), PathBuf::as_path)
     }
 
-    /// Does [`Reload::reload`], and returns the outcome to log, unless it only repeats the last failure.
+    /// Implements [`Reload::reload`]. Returns the outcome to log, or `None` if nothing has changed.
     fn read_again(&self, when: Reread) -> Option<Result<(), String>> {
         let mut last = self.last.lock();
         let versions: Vec<_> = self.files.iter().map(version).collect();

@@ -1,4 +1,4 @@
-//! The side that clients connect to.
+//! The TLS server, with certificates that can be reloaded.
 
 use crate::bundle::Bundle;
 use crate::error::TlsError;
@@ -16,14 +16,13 @@ use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{Error, NamedGroup, ServerConfig};
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-/// PEM files of a server.
 #[derive(Debug, Clone)]
 pub struct ServerFiles {
-    /// Its certificate, followed by those of intermediate CAs.
+    /// The server's certificate, followed by those of intermediate CAs.
     pub certificate: PathBuf,
-    /// The key of its certificate.
+    /// The certificate's private key.
     pub key: PathBuf,
-    /// The CAs of which one must have issued the certificate of each client. Without it clients need none.
+    /// The CAs that are trusted to issue client certificates. If `None`, clients need no certificate.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -36,17 +35,16 @@ struct Loaded {
     bundle: Option<Arc<Bundle>>,
 }
 
-/// A handshake of which only the client's first message has been read, so that the server can still choose
-/// its certificate.
+/// A handshake paused after the client's first message, so that the server can still choose its certificate.
 pub struct ClientHello<T>(StartHandshake<T>);
 
 impl<T: AsyncRead + AsyncWrite + Unpin> ClientHello<T> {
-    /// Reads it from a client that has just connected. There is no timeout.
+    /// Reads the ClientHello from a new connection. There is no timeout.
     pub async fn read(stream: T) -> io::Result<Self> {
         LazyConfigAcceptor::new(Acceptor::default(), stream).await.map(Self)
     }
 
-    /// The host that the client has asked for by SNI, in lower case and without a final dot.
+    /// Returns the SNI host name, in lower case and without a trailing dot.
     pub fn host(&self) -> Option<String> {
         self.0.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase())
     }
@@ -59,13 +57,14 @@ impl fmt::Debug for ServerTls {
 }
 
 impl ServerTls {
-    /// Reads the files. `protocols` are those that clients can agree on, the preferred one first.
+    /// Loads the certificate files. `protocols` are the ALPN protocols, in order of preference.
     pub fn load(files: ServerFiles, protocols: &'static [&'static [u8]]) -> Result<Self, TlsError> {
         let mut watched = vec![files.certificate.clone(), files.key.clone()];
         watched.extend(files.client_ca.clone());
         let make = move || {
             let configs = ServerConfigs::load(&files, protocols)?;
-            // A certificate that rustls accepts is served even if the stricter parser of its names does not.
+            // Ignore a `Bundle` error: a certificate that rustls accepts is served even if its names can't be
+            // parsed.
             let bundle =
                 Bundle::new(read_chain(&files.certificate)?, read_key(&files.key)?).ok().map(Arc::new);
             Ok(Loaded { configs, bundle })
@@ -73,17 +72,17 @@ impl ServerTls {
         Ok(Self(Arc::new(Reloading::new(watched, Box::new(make))?)))
     }
 
-    /// For [`crate::keep_fresh`].
+    /// Returns the handle to pass to [`crate::keep_fresh`].
     pub fn certificates(&self) -> Arc<dyn Reload> {
         self.0.clone()
     }
 
-    /// The handshake with a client that has just connected. It takes as long as the client likes.
+    /// Performs the TLS handshake on a new connection. There is no timeout.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(&self, stream: T) -> io::Result<Stream<T>> {
         self.finish(ClientHello::read(stream).await?, None).await
     }
 
-    /// The certificate that was last read from the files.
+    /// Returns the certificate that was last read from the files.
     pub fn bundle(&self) -> Option<Arc<Bundle>> {
         self.0.current().bundle.clone()
     }
@@ -98,8 +97,8 @@ impl ServerTls {
     }
 }
 
-/// Gives each client the first key exchange of its own list that is supported here. rustls would choose P-384
-/// wherever the client lists it, which costs a browser a further round trip, and has no setting for that.
+/// Two configurations that together honour the client's preferred key exchange. rustls would choose P-384
+/// whenever the client lists it, which costs a browser an extra round trip.
 pub(crate) struct ServerConfigs {
     with_p384: Arc<ServerConfig>,
     without_p384: Arc<ServerConfig>,
@@ -117,7 +116,6 @@ impl ServerConfigs {
         Ok(Self { with_p384: with(provider())?, without_p384: with(Arc::new(others))? })
     }
 
-    /// See [`ServerTls::finish`].
     pub(crate) async fn finish<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         hello: ClientHello<T>,
@@ -132,7 +130,7 @@ impl ServerConfigs {
             &self.without_p384
         });
         if let Some(chosen) = chosen {
-            // The copy shares the session cache, from which rustls resumes only for the same host.
+            // The cloned configuration shares the session cache, but rustls resumes only for the same host.
             Arc::make_mut(&mut config).cert_resolver =
                 Arc::new(SingleCertAndKey::from(chosen.certified.clone()));
         }
@@ -155,7 +153,7 @@ fn config(files: &ServerFiles, provider: Arc<CryptoProvider>) -> Result<ServerCo
         .map_err(|error| TlsError::unusable(client_ca, &error))?;
     let builder = builder.with_client_cert_verifier(verifier);
     let mut config = builder.with_single_cert(chain, key).map_err(|error| unusable(&error))?;
-    // A resumed session would be accepted although its certificate has expired meanwhile.
+    // Disable resumption, which would accept a client whose certificate has since expired.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)

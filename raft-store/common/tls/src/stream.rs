@@ -1,5 +1,3 @@
-//! A connection that may be encrypted.
-
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,14 +8,13 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 /// A connection with or without TLS.
 #[derive(Debug)]
 pub enum Stream<T> {
-    /// Without.
     Plain(T),
-    /// With. Boxed, since its buffers and keys would make every plain connection larger.
+    /// Boxed, since the TLS buffers and keys would make every plain connection larger.
     Tls(Box<TlsStream<T>>),
 }
 
 impl<T> Stream<T> {
-    /// The connection below.
+    /// Returns the underlying socket.
     pub fn socket(&self) -> &T {
         match self {
             Self::Plain(socket) => socket,
@@ -25,7 +22,7 @@ impl<T> Stream<T> {
         }
     }
 
-    /// The certificate that the other side has shown; none without TLS.
+    /// Returns the peer's certificate, if it presented one.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
             Self::Plain(_) => None,
@@ -33,7 +30,7 @@ impl<T> Stream<T> {
         }
     }
 
-    /// Whether both sides have agreed on HTTP/2.
+    /// Returns whether ALPN negotiated HTTP/2.
     pub fn is_http2(&self) -> bool {
         match self {
             Self::Plain(_) => false,

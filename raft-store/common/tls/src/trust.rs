@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootC
 pub(crate) enum TrustedCas {
     /// A file's CAs as of each handshake, so that replacing a CA needs no restart.
     File(Reloading<Arc<WebPkiServerVerifier>>),
-    /// The system's CAs. They are read at the first handshake, since that takes as long as a short command does.
+    /// The system's CAs, loaded lazily at the first handshake because loading is slow.
     System,
 }
 
@@ -40,7 +40,7 @@ impl TrustedCas {
             (Self::File(file), _) => Ok(Arc::clone(&*file.current())),
             (Self::System, Some(verifier)) => Ok(verifier.clone()),
             (Self::System, None) => {
-                // This fails only without any CA. The next handshake then reads them again.
+                // Building fails only if there is no CA. The next handshake then reloads them.
                 let built =
                     WebPkiServerVerifier::builder_with_provider(system_roots().into(), provider()).build();
                 let verifier = built.map_err(|_| CertificateError::UnknownIssuer)?;
@@ -65,7 +65,7 @@ impl ServerCertVerifier for TrustedCas {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // A pipe can be read only once, and its second reader would wait forever.
+        // Reload only a regular file. Reading a pipe a second time would block forever.
         if let Self::File(file) = self
             && file.name().is_file()
         {
@@ -97,13 +97,13 @@ impl ServerCertVerifier for TrustedCas {
     }
 }
 
-/// The certificates in a text in PEM, up to the first that is damaged.
+/// Parses the certificates in `pem`, stopping at the first damaged one.
 pub fn certificates_in(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok).collect()
 }
 
-/// Checks a server's chain as a client would that trusts `cas` and connects to each of `names`. Without `cas`
-/// the issuer is not checked. The error is a sentence that begins with "its certificate".
+/// Checks a server's chain against `cas` for each of `names`. If `cas` is empty, the issuer is not checked.
+/// The error is a sentence that begins with "its certificate".
 pub fn check_chain(
     chain: &[CertificateDer<'_>],
     cas: &[CertificateDer<'_>],
@@ -119,7 +119,7 @@ pub fn check_chain(
     if let Err(error) =
         verify_server_cert_signed_by_trust_anchor(&certificate, &roots, intermediates, now, algorithms)
     {
-        // The library checks the time first.
+        // rustls checks the validity period before the issuer, so these errors apply even without `cas`.
         let is_about_time = matches!(
             error,
             Error::InvalidCertificate(

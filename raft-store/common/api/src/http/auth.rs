@@ -1,11 +1,11 @@
-//! Numbers in the `auth` of a connect. It travels as parsed JSON, which would silently round some of them.
+//! Validates the numbers in a connect's `auth`, since parsing it as JSON would silently round some of them.
 
 use holdfast_types::FieldError;
 
 /// The significant digits that identify a 64-bit float.
 const FLOAT_DIGITS_MAX: usize = 17;
 
-/// Checks that a backend will get each number in this JSON text as it is written.
+/// Checks that every number in `json` reaches the backend without rounding.
 pub fn check_auth_numbers(json: &str) -> Result<(), FieldError> {
     let unescaped = json.replace(r"\\", "").replace("\\\"", "");
     let outside_strings = unescaped.split('"').step_by(2);
@@ -27,12 +27,12 @@ fn is_exact(number: &str) -> bool {
         return number.parse::<i64>().is_ok() || number.parse::<u64>().is_ok();
     }
     let (written, Ok(float)) = (digits(number), number.parse::<f64>()) else { return false };
-    // The shortest form of a float, or a longer one as `%.17g` prints it.
+    // Accept the float's shortest form, or a longer form as `%.17g` prints it.
     let precision = written.len().clamp(1, FLOAT_DIGITS_MAX) - 1;
     written == digits(&format!("{float:e}")) || written == digits(&format!("{float:.precision$e}"))
 }
 
-/// The significant digits of a number.
+/// Returns the significant digits of `number`.
 fn digits(number: &str) -> String {
     let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
     mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()

@@ -1,4 +1,4 @@
-//! Cluster times as times of day.
+//! Conversion from cluster time to wall-clock time.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -7,21 +7,21 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClockOffsets {
-    /// Oldest first. The first also applies to all earlier times.
+    /// The offsets, oldest first. The first also applies to all earlier times.
     pub offsets: Vec<ClockOffset>,
 }
 
 /// How far the leader's wall clock was ahead of cluster time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClockOffset {
-    /// The cluster time from which it applies, in milliseconds.
+    /// The cluster time from which the offset applies, in milliseconds.
     pub from: u64,
     /// Milliseconds to add to a cluster time.
     pub offset_ms: i64,
 }
 
 impl ClockOffsets {
-    /// The time of day at a cluster time, in milliseconds since 1970.
+    /// Converts `cluster_ms` to wall-clock time, in milliseconds since 1970.
     pub fn time_of_day(&self, cluster_ms: u64) -> u64 {
         let offset = self.offsets.iter().rfind(|offset| offset.from <= cluster_ms).or(self.offsets.first());
         cluster_ms.saturating_add_signed(offset.map_or(0, |offset| offset.offset_ms))

@@ -1,4 +1,4 @@
-//! Bodies of `/ctrl/cluster` and what is below it.
+//! Bodies of `/ctrl/cluster` and its subpaths.
 
 use crate::schemas;
 use holdfast_types::FieldError;
@@ -13,7 +13,7 @@ use utoipa::ToSchema;
 pub struct RoundTrip {
     /// Member id.
     pub member: u64,
-    /// In milliseconds; 0 for the responding controller.
+    /// The round-trip time in milliseconds; 0 for the responding controller.
     pub ms: f64,
 }
 
@@ -38,7 +38,7 @@ pub struct ClusterInfo {
     pub term: u64,
     /// Cluster time in milliseconds.
     pub cluster_time: u64,
-    /// Replicas.
+    /// The cluster's members.
     pub members: Vec<MemberInfo>,
     /// State checksum at a fixed log index.
     pub checksum: Checksum,
@@ -66,16 +66,17 @@ pub struct ClusterInfo {
     /// The state from which this cluster was restored; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The id of the cluster that goes on in place of this one after a restore, while this one grants and renews no key.
+    /// The id of the restored cluster that has replaced this one. While it is set, this cluster grants and
+    /// renews no key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded_by: Option<String>,
-    /// The controllers of other clusters that this controller has met in the last seconds, after a restore.
+    /// Controllers of other clusters that this controller has seen in the last few seconds, after a restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_clusters: Vec<OtherClusterInfo>,
     /// Whether the cluster is the key store alone: it has no domain, drones, templates, saved files or proxies' machines.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub key_store_only: bool,
-    /// What is wrong with the responding controller's disk, if it is stuck, full or near its reserve.
+    /// A warning if the responding controller's disk is stuck, full or near its reserve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
 }
@@ -84,38 +85,39 @@ pub struct ClusterInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct OtherClusterInfo {
-    /// The id of its cluster.
+    /// The id of the other cluster.
     pub cluster_id: String,
-    /// Its peer address if it is a successor, and otherwise its URL.
+    /// The other controller's peer address if it is a successor, and otherwise its URL.
     pub address: String,
-    /// Whether its cluster was restored in place of this one. Otherwise this is the restored one.
+    /// Whether the other cluster was restored to replace this one. If false, this cluster is the restored
+    /// one.
     pub is_successor: bool,
 }
 
-/// A replica.
+/// A member of the Raft cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct MemberInfo {
     /// Member id.
     pub id: u64,
-    /// Its advertised URL, if known to this controller.
+    /// The member's advertised URL, if known to this controller.
     pub url: Option<String>,
-    /// Its peer address.
+    /// The member's peer address.
     pub peer_addr: String,
     /// Identity of the disk that the id belongs to, hexadecimal.
     #[serde(default)]
     pub identity: String,
-    /// Why the responding controller can't talk to it, and what to do; absent if it can.
+    /// Why the responding controller can't reach the member, and what to do; absent if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Its software version, if known to this controller.
+    /// The member's software version, if known to this controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The highest format level that it supports, if known to this controller.
+    /// The highest format level that the member supports, if known to this controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level_max: Option<u32>,
     /// `leader`, `follower`, `learner` or `unknown`.
     pub role: String,
-    /// Whether it has responded to the leader recently; reported only by the leader.
+    /// Whether the member has responded to the leader recently; reported only by the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<bool>,
     /// Last log index known to this controller.
@@ -131,9 +133,10 @@ pub struct MemberInfo {
 pub struct LeaderChanges {
     /// Length of the observation period in milliseconds: the time since the controller started.
     pub observed_ms: u64,
-    /// Newest first. Old changes are omitted.
+    /// The leader changes, newest first. Old changes are omitted.
     pub changes: Vec<LeaderChange>,
-    /// Newest first. From before the controller started, only the last outages of the majority of over ten seconds are known.
+    /// The write pauses, newest first. From before the controller started, only the last majority outages of
+    /// over ten seconds are known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pauses: Vec<WritePause>,
 }
@@ -143,7 +146,7 @@ pub struct LeaderChanges {
 pub struct WritePause {
     /// When writes resumed, in milliseconds since 1970.
     pub ended_at: u64,
-    /// Its length in milliseconds, to within a few seconds.
+    /// The length of the pause in milliseconds, to within a few seconds.
     pub length_ms: u64,
 }
 
@@ -152,9 +155,9 @@ pub struct WritePause {
 pub struct LeaderChange {
     /// Member id.
     pub leader: u64,
-    /// Its term.
+    /// The new leader's term.
     pub term: u64,
-    /// How long ago the responding controller learned of it, in milliseconds.
+    /// How long ago the responding controller learned of the change, in milliseconds.
     pub age_ms: u64,
     /// How long the responding controller had known of no leader before this change, in milliseconds.
     pub without_leader_ms: u64,
@@ -177,7 +180,7 @@ pub struct InitCluster {
 }
 
 impl InitCluster {
-    /// A cluster of the controllers at these peer addresses.
+    /// Creates a request to form a cluster of the controllers at the peer addresses `members`.
     pub fn new(members: Vec<String>) -> Self {
         Self { members, lease: None, max_ttl_ms: None }
     }
@@ -193,7 +196,7 @@ impl InitCluster {
 pub struct InitResult {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Its members.
+    /// The cluster's members.
     pub members: Vec<NewMember>,
 }
 
@@ -202,7 +205,7 @@ pub struct InitResult {
 pub struct NewMember {
     /// Member id.
     pub id: u64,
-    /// The address at which its peers reach it.
+    /// The address at which peers reach the member.
     pub peer_addr: String,
 }
 
@@ -213,7 +216,7 @@ pub struct SetMember {
     /// ever had the given id, that process is added under it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
-    /// The address at which its peers reach it, `HOST:PORT`.
+    /// The address at which peers reach the member, `HOST:PORT`.
     #[schema(value_type = schemas::PeerAddress)]
     pub peer_addr: String,
 }
@@ -239,7 +242,7 @@ pub struct FormatLevel {
 /// POST `/ctrl/cluster/max-ttl`: raises the longest ttl of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MaxTtl {
-    /// In milliseconds: at least the present value, and at most 24 hours.
+    /// The new ceiling in milliseconds: at least the current value, and at most 24 hours.
     #[schema(maximum = 86_400_000)]
     pub max_ttl_ms: u64,
 }
@@ -256,9 +259,9 @@ pub struct TransferLeader {
 /// operator chooses the correct one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Checksum {
-    /// Log index at which it was taken.
+    /// The log index at which the checksum was taken.
     pub index: u64,
-    /// Its value, sixteen hexadecimal digits: JSON numbers are exact only up to 2^53.
+    /// The checksum as sixteen hexadecimal digits, since JSON numbers are exact only up to 2^53.
     #[schema(pattern = "^0*[0-9A-Fa-f]{1,16}$")]
     pub value: String,
 }
@@ -269,7 +272,7 @@ impl Checksum {
         Self { index, value: format!("{value:016x}") }
     }
 
-    /// The value as a number.
+    /// Parses the checksum as a number.
     pub fn number(&self) -> Result<u64, FieldError> {
         let digits = !self.value.is_empty() && self.value.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = if digits { u64::from_str_radix(&self.value, 16).ok() } else { None };
@@ -304,7 +307,7 @@ pub struct ChecksumAgreement {
 pub struct MemberChecksum {
     /// Member id.
     pub member: u64,
-    /// Its checksum, sixteen hexadecimal digits.
+    /// The member's checksum, sixteen hexadecimal digits.
     pub value: String,
 }
 

@@ -17,9 +17,9 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use utoipa::ToSchema;
 
-/// Values of `token_ttl_ms`: a second to a year.
+/// The valid range of `token_ttl_ms`: a second to a year.
 pub const TOKEN_TTL_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 60 * 60 * 1_000;
-/// Values of `key_url_ttl_ms`: a second to 30 days.
+/// The valid range of `key_url_ttl_ms`: a second to 30 days.
 pub const KEY_URL_TTL_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 60 * 60 * 1_000;
 
 /// POST `/ctrl/connect`.
@@ -29,14 +29,14 @@ pub struct ConnectRequest {
     /// The key; a random one if absent.
     #[serde(default)]
     pub key: Option<KeyConfig>,
-    /// What to start if the key is free.
+    /// The backend to start if the key is free.
     #[serde(default)]
     pub spawn_config: Option<SpawnConfig>,
     /// The user named in the connection token. Rejected if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Passed along with the connection. Rejected if the backend has a static token.
+    /// User data that the proxy passes to the backend. Rejected if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
@@ -61,7 +61,7 @@ pub struct ConnectRequest {
 }
 
 impl ConnectRequest {
-    /// A connect to the key of this name in the default namespace. [`Self::default`] asks for a random key.
+    /// Creates a connect to the key `name` in the default namespace. [`Self::default`] asks for a random key.
     pub fn new(name: impl Into<String>) -> Self {
         Self::default().with_key(KeyConfig { name: name.into(), ..KeyConfig::default() })
     }
@@ -103,7 +103,7 @@ impl ConnectRequest {
         }
     }
 
-    /// How long to wait, in milliseconds: the requested time or the default, at most [`WAIT_MS_MAX`].
+    /// Returns the requested or default wait in milliseconds, capped at [`WAIT_MS_MAX`].
     pub fn capped_wait_ms(&self) -> u64 {
         self.wait_ms.unwrap_or(WAIT_MS_DEFAULT).min(WAIT_MS_MAX)
     }
@@ -117,7 +117,7 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = Option<schemas::BackendId>)]
     pub id: Option<String>,
-    /// The controller's default cluster if absent.
+    /// The cluster to start the backend in; the controller's default cluster if absent.
     #[serde(default)]
     #[schema(value_type = Option<schemas::ClusterName>)]
     pub cluster: Option<String>,
@@ -125,7 +125,7 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = schemas::Pool)]
     pub pool: String,
-    /// What to run.
+    /// The process or container to run.
     #[schema(value_type = schemas::Executable)]
     pub executable: Value,
     /// The backend is terminated this long after it was scheduled, in seconds of cluster time; 0 means immediately.
@@ -185,17 +185,18 @@ pub struct SpawnConfig {
     )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
-    /// Ours: what the backend may ask for on its socket. `alarm` is only for templates.
+    /// Ours: the operations that the backend may request on its socket. `alarm` is only for templates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
-    /// Ours, only for templates: what the backend may connect to. It then starts only on a drone with
-    /// `--isolate-backends`.
+    /// Ours, only for templates: the destinations that the backend may connect to. It then starts only on a
+    /// drone with `--isolate-backends`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
 }
 
 impl SpawnConfig {
-    /// Runs this executable, such as `{"image": "editor"}` or `{"command": ["sh", "-c", "…"]}`.
+    /// Creates a configuration that runs `executable`, such as `{"image": "editor"}` or
+    /// `{"command": ["sh"]}`.
     pub fn new(executable: Value) -> Self {
         Self { executable, ..Self::default() }
     }
@@ -224,7 +225,7 @@ impl SpawnConfig {
         !matches!(self.executable["mount"], Value::Null | Value::Bool(false))
     }
 
-    /// How the drone watches and ends the backend.
+    /// Returns the options by which the drone monitors and terminates the backend.
     pub fn run_options(&self) -> RunOptions {
         RunOptions {
             grace_seconds: self.grace_seconds,
@@ -282,21 +283,21 @@ impl SpawnConfig {
 pub struct ConnectResponse {
     /// The backend.
     pub backend_id: String,
-    /// Whether this request started it.
+    /// Whether this request started the backend.
     pub spawned: bool,
-    /// Its status at the time of the response.
+    /// The backend's status at the time of the response.
     pub status: BackendStatus,
     /// Connection token.
     pub token: String,
-    /// The URL at which a proxy serves it.
+    /// The URL at which a proxy serves the backend.
     pub url: String,
-    /// Its subdomain.
+    /// The backend's subdomain.
     pub subdomain: Option<String>,
     /// Lets the backend check that a request came through a proxy.
     pub secret_token: Option<String>,
     /// `/pub/b/{backend}/status` on this controller.
     pub status_url: String,
-    /// The drone it runs on.
+    /// The drone that the backend runs on.
     pub drone: Option<String>,
     /// Ours: the key, with a generated name if the request had none.
     #[serde(default)]

@@ -1,10 +1,9 @@
-//! What was logged about each controller, so that a lasting problem is logged only once a minute.
+//! Rate-limits log lines per controller, so that a lasting problem is logged only once a minute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time until the same problem with the same controller is logged again.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The last problem that was logged for each controller's URL, and when.
@@ -12,7 +11,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 pub(super) struct Complaints(BTreeMap<String, (String, Instant)>);
 
 impl Complaints {
-    /// Whether to log this problem now. If so, it counts as logged.
+    /// Returns whether `problem` should be logged now, and if so records it as logged.
     pub(super) fn is_due(&mut self, url: &str, problem: &str, now: Instant) -> bool {
         self.0.retain(|_, (_, logged_at)| now.duration_since(*logged_at) < REPEAT_AFTER);
         let is_due = !self.covers(url, problem);
@@ -22,7 +21,7 @@ impl Complaints {
         is_due
     }
 
-    /// Whether `failure` ends with the problem that was last logged for this controller.
+    /// Returns whether `failure` ends with the problem that was last logged for `url`.
     pub(super) fn covers(&self, url: &str, failure: &str) -> bool {
         self.0.get(url).is_some_and(|(problem, _)| failure.ends_with(problem))
     }

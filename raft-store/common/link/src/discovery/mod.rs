@@ -1,7 +1,8 @@
-//! Which controller to connect to, and the socket to it, for programs that keep one: drones and proxies.
+//! Controller selection and connection setup for drones and proxies.
 //!
-//! Any controller that reaches the leader can serve a session; the leader only saves a hop. So a controller is a candidate
-//! only if it answers this program itself, and one that has failed comes last, even if the others name it as their leader.
+//! Any controller that reaches the leader can serve a session; the leader only saves a hop. A controller is a
+//! candidate only if it responds to this program. A recently failed controller is tried last, even if it
+//! leads.
 
 mod complaints;
 mod reach;
@@ -28,7 +29,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-/// Most controllers that a drone or a proxy can be given.
+/// Maximum number of controllers that a drone or a proxy can be configured with.
 pub const CONTROLLERS_MAX: usize = 32;
 /// Timeout for a controller's response. TCP, TLS and the request take three round trips of up to 500 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
@@ -39,49 +40,47 @@ const READY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Longest wait for the leader once another usable controller has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// What is known of the controllers.
+/// Tracks the known controllers and their failures, and chooses which to connect to.
 #[derive(Debug)]
 pub struct Discovery {
     http: reqwest::Client,
     tls: ClientTls,
     members: Members,
     complaints: Mutex<Complaints>,
-    /// Longest wait for a better controller once an avoided one has answered.
+    /// How long to wait for a better controller after a recently failed one has responded.
     fallback_timeout: Mutex<Duration>,
 }
 
-/// A controller's response to the question who leads.
+/// A controller's response when asked for the leader.
 #[derive(Debug)]
 enum Reply {
-    /// The leader's URL, if it knows one.
+    /// The leader's URL, if the controller knows a leader.
     Leader(Option<String>),
     /// The controller has been restarted with TLS, and must be asked at this URL.
     UseTls(String),
 }
 
-/// A controller that has answered.
 #[derive(Debug)]
 struct Answer {
     url: String,
-    /// The leader that it names.
+    /// The leader according to this controller.
     leader: Option<String>,
 }
 
 impl Answer {
-    /// Only a controller's own claim counts: a follower may not have noticed that its leader is gone.
+    /// Returns whether the controller names itself as leader. A follower's view of the leader may be stale.
     fn leads(&self) -> bool {
         self.leader.as_ref() == Some(&self.url)
     }
 }
 
-/// A builder of a client that talks to controllers directly: it uses no HTTP proxy and follows no redirect.
+/// Returns a builder for an HTTP client that uses no HTTP proxy and follows no redirect.
 fn http_client(tls: &ClientTls, connect: Duration, total: Duration) -> reqwest::ClientBuilder {
     let builder = holdfast_resolver::http::client(tls, connect);
     builder.timeout(total).redirect(reqwest::redirect::Policy::none()).no_proxy()
 }
 
 impl Discovery {
-    /// Chooses among `members`, and keeps them up to date.
     pub fn new(members: Members, tls: ClientTls) -> Result<Self, reqwest::Error> {
         let http = http_client(&tls, CONNECT_TIMEOUT, ANSWER_TIMEOUT).build()?;
         Ok(Self {
@@ -102,7 +101,7 @@ impl Discovery {
         self.members.list().failed(url, self.members.now_ms());
     }
 
-    /// Logs why no session with a controller began. A refusal that has its own error line is not repeated.
+    /// Logs why a session could not be opened, at debug level if the same refusal was already logged.
     pub fn log_failure(&self, url: &str, failure: &impl Display) {
         if self.complaints.lock().covers(url, &failure.to_string()) {
             debug!(controller = url, "{failure}");
@@ -111,7 +110,7 @@ impl Discovery {
         }
     }
 
-    /// Limits the wait for a better controller once an avoided one responds, so that a short lease survives.
+    /// Sets `fallback_timeout`, so that choosing a controller does not outlast a short lease.
     pub fn set_fallback_timeout(&self, timeout: Duration) {
         *self.fallback_timeout.lock() = timeout;
     }
@@ -120,20 +119,21 @@ impl Discovery {
         self.members.list().avoided_since(url, self.members.now_ms()).is_some()
     }
 
-    /// The controllers that answer, best first. Empty if none answers.
+    /// Returns the URLs of the controllers that respond, best first.
     pub async fn candidates(&self) -> Vec<String> {
         let answers = self.survey(None, |_| true).await;
         answers.into_iter().map(|answer| answer.url).collect()
     }
 
-    /// The best controller other than this one that answers and knows a leader.
+    /// Returns the best controller other than `url` that responds and knows a leader.
     pub async fn alternative_to(&self, url: &str) -> Option<String> {
         let answers = self.survey(Some(url), |answer| answer.leader.is_some()).await;
         answers.into_iter().next().map(|answer| answer.url)
     }
 
-    /// Asks all known controllers but `except`, and the leaders that they name. Returns the `wanted` answers: the leader
-    /// first, then its followers, then controllers without a leader, then those that are avoided, by the time of their failure.
+    /// Queries all known controllers but `except`, and the leaders that they name. Returns the `wanted`
+    /// answers, sorted: the leader, followers, leaderless controllers, then recently failed ones by time of
+    /// failure.
     async fn survey(&self, except: Option<&str>, wanted: fn(&Answer) -> bool) -> Vec<Answer> {
         let mut asked: BTreeSet<String> = except.map(str::to_owned).into_iter().collect();
         let mut ask_once = |url: String| {
@@ -143,7 +143,7 @@ impl Discovery {
         let known = self.members.order().into_iter();
         let mut pending: FuturesUnordered<_> = known.filter_map(&mut ask_once).collect();
         let mut answers = Vec::new();
-        // A response may be followed by a request to the leader that it names.
+        // Allow two timeouts, since a response may trigger a request to the leader that it names.
         let mut end = Instant::now() + 2 * ANSWER_TIMEOUT;
         while let Ok(Some(reply)) = tokio::time::timeout_at(end, pending.next()).await {
             let answer = match reply {
@@ -156,7 +156,8 @@ impl Discovery {
             };
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
-            // Keep waiting after an avoided controller, or a broken one nearby would hide a distant one.
+            // Keep waiting after a recently failed controller responds, or it would hide a slower healthy
+            // one.
             let is_usable = !self.is_avoided(&answer.url);
             let leads = answer.leads();
             answers.push(answer);
@@ -175,7 +176,7 @@ impl Discovery {
         answers
     }
 
-    /// Asks a controller who leads; none if it does not answer, `Some(None)` if it does not know.
+    /// Asks `url` for the leader. Returns `None` if it does not respond, `Some(None)` if it knows no leader.
     pub async fn ask(&self, url: &str) -> Option<Option<String>> {
         match self.reply_of(url).await? {
             Reply::Leader(leader) => Some(leader),
@@ -198,7 +199,8 @@ impl Discovery {
             }
             Err(e) => {
                 match holdfast_tls::explain(&e) {
-                    // Unlike an outage, this does not pass until someone changes a certificate or a flag.
+                    // Warn about TLS errors: unlike an outage, they last until a certificate or flag is
+                    // changed.
                     Some(why) if self.complaints.lock().is_due(url, &why, Instant::now()) => {
                         warn!(controller = url, "no TLS connection to the controller: {why}");
                     }
@@ -211,17 +213,17 @@ impl Discovery {
         }
     }
 
-    /// The leader's URL, if it is another than this one, names itself, and answers.
+    /// Returns the leader's URL if it differs from `url`, responds, and confirms that it leads.
     pub async fn better_than(&self, url: &str) -> Option<String> {
         let named = self.ask(url).await??;
         if named == url || self.is_avoided(&named) {
             return None;
         }
-        // Its own word: a follower's may be old.
+        // Confirm with the named leader, since a follower's view may be stale.
         (self.ask(&named).await?? == named).then_some(named)
     }
 
-    /// Whether the controller can serve requests now. One that is cut off from the others cannot.
+    /// Returns whether the controller can serve requests, which requires it to reach a majority.
     pub async fn is_ready(&self, url: &str) -> bool {
         let answer = self.get(url, "/ctrl/ready").timeout(READY_TIMEOUT).send().await;
         let Ok(answer) = answer else { return false };

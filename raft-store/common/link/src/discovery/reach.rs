@@ -1,4 +1,4 @@
-//! Tries every controller that this program knows, when an administrator asks for that.
+//! Probes every known controller at an administrator's request.
 
 use super::trial::cause;
 use super::{CONNECT_TIMEOUT, Discovery, http_client};
@@ -11,13 +11,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Time for all requests to one URL.
+/// Timeout for all requests to one URL together.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most requests to a URL that is no member's, behind which a load balancer may have several members.
+/// Maximum requests to a non-member URL, which may be a load balancer with several members behind it.
 const BALANCER_REQUESTS: usize = 12;
 
 impl Discovery {
-    /// Probes whenever the session with `controller` puts the id of a request into `requests`.
+    /// Probes all controllers whenever a request id arrives on `requests`, and passes the results to `reply`.
     pub async fn serve_probes(
         &self,
         controller: &str,
@@ -28,7 +28,7 @@ impl Discovery {
             let id = *requests.borrow_and_update();
             let may_list =
                 self.members.clone().fetch(self.http.clone(), controller.to_owned()).await.is_some();
-            // A firewall often lets established connections live, so each request needs a new one.
+            // Disable connection pooling: a firewall often blocks new connections but keeps established ones.
             let http = http_client(&self.tls, CONNECT_TIMEOUT, PROBE_TIMEOUT).pool_max_idle_per_host(0);
             if let Ok(http) = http.build() {
                 let probes = self.members.order().into_iter().map(|url| self.probe(&http, url, may_list));
@@ -57,7 +57,7 @@ impl Discovery {
         UrlProbe::new(url, Ok(members))
     }
 
-    /// The member that responds at `url`, if it says which it is.
+    /// Returns the id of the member that responds at `url`, if it identifies itself.
     async fn responder(&self, http: &Client, url: &str, may_list: bool) -> Result<Option<u64>, String> {
         let request = self.members.prepare(http.get(format!("{url}{LISTING_PATH}")), url);
         let response = request.send().await.map_err(|error| cause(&error))?;
@@ -65,7 +65,7 @@ impl Discovery {
             StatusCode::OK => {
                 Ok(MemberListing::read(response).await.ok_or("it is no controller")?.answered_by)
             }
-            // A `--forward-auth` service may allow nothing but the socket.
+            // Count a refusal as reachable, since a `--forward-auth` service may allow only the socket.
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !may_list => Ok(None),
             status => Err(format!("HTTP {status}")),
         }

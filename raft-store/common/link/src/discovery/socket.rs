@@ -25,42 +25,34 @@ pub use tokio_tungstenite::tungstenite::Message;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Longest wait for the controller's handshake. A follower needs several round trips to register a drone.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A socket on which no byte arrives for this long is given up. Pings are answered, so send them more often.
+/// The socket is closed after this long without incoming bytes. Callers must ping more often than this.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The kernel closes the socket if the controller acknowledges no sent bytes for this long.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that one read of the socket asks for: the library fills as much with zeroes before each read.
+/// Size of the read buffer. It is small because tungstenite zeroes it before each read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// Most characters that are logged of a controller's reason for a refusal.
+/// Maximum number of characters to log from a controller's refusal.
 const REASON_CHARS_MAX: usize = 512;
 
-/// A socket to a controller.
 pub type Socket = WebSocketStream<holdfast_tls::Stream<SilenceLimit>>;
 
-/// Why there is no socket to a controller, or none any more.
+/// Why a socket to a controller could not be opened, or was closed.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// No connection was made.
     #[error("cannot connect: {0}")]
     Connect(String),
-    /// The controller did not answer the handshake.
     #[error("no handshake: {0}")]
     Handshake(String),
-    /// Nothing arrived for too long.
     #[error("nothing was received for {READ_TIMEOUT:?}")]
     Silent,
-    /// Nothing could be sent for too long.
     #[error("nothing could be sent for {SEND_TIMEOUT:?}")]
     Stuck,
-    /// The controller closed it.
     #[error("closed with code {code}: {reason}")]
     Closed {
         /// The close code; 0 if the controller gave none.
         code: u16,
-        /// The controller's reason.
         reason: String,
     },
-    /// The connection broke.
     #[error("{0}")]
     Broken(#[source] tungstenite::Error),
 }
@@ -84,28 +76,28 @@ fn closed(frame: Option<CloseFrame>) -> SocketError {
     }
 }
 
-/// What a controller is connected to for.
+/// The endpoint and limits of the socket to open.
 #[derive(Debug, Clone, Copy)]
 pub struct Purpose<'a> {
     /// The cluster that the drone or the proxy serves.
     pub cluster: &'a str,
     /// The last part of the path, such as `proxy-socket`, with its query.
     pub socket: &'a str,
-    /// Largest message of the controller, in bytes.
+    /// Maximum size of a message from the controller.
     pub message_bytes_max: usize,
-    /// Fail before the handshake if the path drops large packets.
+    /// Whether to fail before the handshake if the network path drops large packets.
     pub needs_large_packets: bool,
 }
 
 impl Purpose<'_> {
     fn url(&self, controller: &str) -> String {
         let cluster = percent_encoded(self.cluster);
-        // `http` becomes `ws`.
+        // Turn `http` into `ws`, and `https` into `wss`.
         format!("{}/ctrl/c/{cluster}/{}", controller.replacen("http", "ws", 1), self.socket)
     }
 }
 
-/// A text as one part of a path or query.
+/// Percent-encodes `text` for use as a path segment or query value.
 pub fn percent_encoded(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
@@ -130,7 +122,7 @@ impl Discovery {
         };
         let answer = match timeout(HANDSHAKE_TIMEOUT, exchange).await {
             Ok(Ok(answer)) => answer,
-            // Its code says why the controller refuses the program.
+            // Pass the close frame on, because its code says why the controller refused the program.
             Ok(Err(closed @ SocketError::Closed { code: 1.., .. })) => return Err(closed),
             Ok(Err(error)) => return Err(SocketError::Handshake(error.to_string())),
             Err(_) => return Err(SocketError::Handshake(format!("none within {HANDSHAKE_TIMEOUT:?}"))),
@@ -153,7 +145,7 @@ impl Discovery {
             .map_err(|error| text(&error))?;
         let socket = SilenceLimit::new(socket, READ_TIMEOUT);
         let stream = match url.scheme() {
-            // A certificate has an IPv6 address without brackets.
+            // Strip the brackets from an IPv6 address, since certificates have none.
             "https" => self.tls.connect(host.trim_matches(['[', ']']), socket).await,
             _ => Ok(holdfast_tls::Stream::Plain(socket)),
         };
@@ -195,7 +187,7 @@ impl Discovery {
         status: StatusCode,
         body: &[u8],
     ) -> String {
-        // The body is missing if it did not arrive together with the head.
+        // `body` is empty if it did not arrive together with the response head.
         let reason = refusal_text(status, body);
         if self.complaints.lock().is_due(controller, &reason, Instant::now()) {
             let refused = match self.members.list().token(controller) {
@@ -213,7 +205,7 @@ impl Discovery {
     }
 }
 
-/// The status of a controller's refusal, with its reason if the body has one.
+/// Formats a refusal's status, with the error message from `body` if there is one.
 pub(super) fn refusal_text(status: StatusCode, body: &[u8]) -> String {
     match serde_json::from_slice::<ApiError>(body) {
         Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
@@ -221,7 +213,7 @@ pub(super) fn refusal_text(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// The message as a frame. `None` if it cannot be serialised, which never happens to the API's types.
+/// Serialises `message` into a text frame. Returns `None` on failure, which the API's types never cause.
 pub fn frame(message: &impl Serialize) -> Option<Message> {
     match serde_json::to_string(message) {
         Ok(text) => Some(Message::text(text)),
@@ -232,7 +224,7 @@ pub fn frame(message: &impl Serialize) -> Option<Message> {
     }
 }
 
-/// Sends frames, and waits until the system has taken them.
+/// Sends `frames` and flushes them to the kernel.
 pub async fn send(
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
     frames: impl IntoIterator<Item = Message>,
@@ -243,7 +235,7 @@ pub async fn send(
     Ok(sink.flush().await?)
 }
 
-/// Waits for the next message, which is JSON.
+/// Waits for the next text frame, skipping all others.
 pub async fn receive(
     stream: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
 ) -> Result<Utf8Bytes, SocketError> {

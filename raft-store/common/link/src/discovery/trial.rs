@@ -1,5 +1,5 @@
-//! Asks a controller whether it accepts a drone's URL, certificates and token. It opens the drone's socket but sends no handshake,
-//! which would replace the session of the drone that is running.
+//! Checks whether a controller accepts a drone's URL, certificates and token. Opens the drone socket but
+//! sends no handshake, which would replace the running drone's session.
 
 use super::http_client;
 use super::socket::{percent_encoded, refusal_text};
@@ -10,10 +10,11 @@ use serde_json::Value;
 use std::error::Error;
 use std::time::Duration;
 
-/// Longest time for each of the three requests.
+/// Timeout for each of the three requests.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
-/// What a controller that accepts a drone's socket says. A `--forward-auth` service may withhold both fields.
+/// Details from a controller that accepted the drone's socket. A `--forward-auth` service may hide both
+/// fields.
 #[derive(Debug)]
 pub struct Acceptance {
     /// The id of the controller's cluster.
@@ -22,7 +23,7 @@ pub struct Acceptance {
     pub only_name: Option<String>,
 }
 
-/// Tries the controller at `url` as a drone of `cluster`. The error says why it would get no session.
+/// Tries the controller at `url` as a drone of `cluster`. The error says why a session would be refused.
 pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
     let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).build().map_err(|error| cause(&error))?;
     let get = |path: &str| {
@@ -48,7 +49,7 @@ pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -
     })
 }
 
-/// One text of a JSON response, or `None` if the caller may not ask for it.
+/// Sends `request` and returns the string field `name` of its JSON response, or `None` if it is refused.
 async fn field(request: RequestBuilder, name: &str) -> Result<Option<String>, String> {
     let response = request.send().await.map_err(|error| cause(&error))?;
     if response.status().is_server_error() {
@@ -66,7 +67,7 @@ async fn refusal(response: Response) -> String {
     refusal_text(status, &response.bytes().await.unwrap_or_default())
 }
 
-/// reqwest's own text only says that a request failed.
+/// Returns the root cause of `error`, since reqwest's own message only says that the request failed.
 pub(super) fn cause(error: &reqwest::Error) -> String {
     let mut innermost: &(dyn Error + 'static) = error;
     while let Some(source) = innermost.source() {

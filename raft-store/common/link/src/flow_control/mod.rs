@@ -1,4 +1,4 @@
-//! Keeps a socket between a controller and a drone usable for renewals, however slow the link is.
+//! Flow control that keeps lease renewals from queueing behind bulk data on a slow controller-drone link.
 //!
 //! ```text
 //!   renewals, heartbeats ─────────────────────────────┐
@@ -8,10 +8,9 @@
 //!                                           └──────── pong ◀── ping (bytes sent so far)
 //! ```
 //!
-//! Bytes that the kernel, a router or a load balancer has taken cannot be overtaken. So the sender holds messages back until
-//! the other side has read nearly all earlier ones. It learns that from the pongs to its pings, which every WebSocket
-//! implementation sends. A message that is large for the link is sent in parts, if the other side has announced that it
-//! takes them.
+//! A renewal cannot overtake bytes already buffered in the kernel or the network. The sender therefore holds
+//! messages back until the peer has read nearly all earlier ones, which it learns from WebSocket pongs. A
+//! message that is large for the link is split into parts, if the peer supports that.
 
 mod parts;
 mod send_queue;
@@ -22,8 +21,8 @@ pub use parts::{BadPart, Parts};
 pub use send_queue::{Frame, Lane, Outgoing, SendQueue};
 pub use silence::{Silence, SilenceLimit};
 
-/// A header of the request that opens a socket, which the controller repeats in its response. If it is [`PADDING_BYTES`]
-/// long, the socket does not open on a path that drops large packets.
+/// A header of the WebSocket upgrade request, which the controller echoes. With [`PADDING_BYTES`] of padding,
+/// the socket fails to open on a path that drops large packets.
 pub const PADDING_HEADER: &str = "x-holdfast-padding";
-/// Fills a packet on Ethernet.
+/// Enough padding to fill an Ethernet packet.
 pub const PADDING_BYTES: usize = 1_500;

@@ -1,14 +1,13 @@
-//! Messages in parts. A part is a binary frame: a lane byte, a flags byte, and a piece of the message.
+//! Splits and reassembles messages. A part is a binary frame: a lane byte, a flags byte, and a piece of data.
 //!
-//! A lane carries one message at a time. The sender may abandon it, and begins the next with [`FIRST`].
+//! A lane carries one message at a time. A part flagged [`FIRST`] discards the lane's unfinished message.
 
-/// The number of lanes.
 pub(super) const LANES: usize = 5;
-/// Flags of a part that begins a message, and of one that ends it.
+/// Flags that mark the first and the last part of a message.
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
-/// The part of `message` that has at most `bytes_max` bytes from `start` on, and where it ends.
+/// Builds the part with up to `bytes_max` bytes of `message` from `start`. Also returns its end offset.
 pub(super) fn part(lane: u8, message: &[u8], start: usize, bytes_max: usize) -> (Vec<u8>, usize) {
     let end = message.len().min(start + bytes_max);
     let flags = if start == 0 { FIRST } else { 0 } | if end == message.len() { LAST } else { 0 };
@@ -18,18 +17,15 @@ pub(super) fn part(lane: u8, message: &[u8], start: usize, bytes_max: usize) -> 
 /// Why a binary frame is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadPart {
-    /// The frame is too short, or names no lane.
     #[error("a binary frame must begin with a lane below {LANES} and a byte of flags")]
     Header,
-    /// Its message was not begun.
     #[error("a part continues a message that was not begun")]
     NotBegun,
-    /// Its message exceeds that many bytes.
     #[error("a message in parts is longer than the {0} bytes that are allowed")]
     TooLong(usize),
 }
 
-/// Joins the parts that arrive on one socket.
+/// Reassembles the parts that arrive on one socket.
 #[derive(Debug)]
 pub struct Parts {
     begun: [Option<Vec<u8>>; LANES],
@@ -37,12 +33,11 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Refuses messages that are longer than `message_bytes_max`.
     pub fn new(message_bytes_max: usize) -> Self {
         Self { begun: Default::default(), message_bytes_max }
     }
 
-    /// Takes a binary frame, and returns the message that it completes.
+    /// Adds a binary frame, and returns the message if the frame completes it.
     pub fn join(&mut self, frame: &[u8]) -> Result<Option<Vec<u8>>, BadPart> {
         let [lane, flags, piece @ ..] = frame else { return Err(BadPart::Header) };
         let begun = self.begun.get_mut(usize::from(*lane)).ok_or(BadPart::Header)?;

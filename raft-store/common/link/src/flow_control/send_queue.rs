@@ -1,45 +1,45 @@
-//! Messages that wait for the window, and their order. Pure: the caller supplies the time and sends.
+//! A priority queue of messages that wait for the send window. It does no IO, and the caller supplies the
+//! time.
 //!
 //! Invariants:
 //!
-//! 1. Messages of one lane leave in order. A lower lane goes first, also between two parts of a message.
-//! 2. Messages about one backend leave in order, so a terminate never overtakes its spawn.
-//! 3. Nothing of a message is sent after its deadline.
+//! 1. Messages of one lane are sent in order. A lower lane has priority, even between the parts of a message.
+//! 2. Messages about one backend are sent in order, so a terminate never overtakes its spawn.
+//! 3. No part of a message is sent after its deadline.
 
 use super::parts::{LANES, part};
 use super::window::Window;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The largest size in each lane but the last, in bytes.
+/// The maximum message size of each lane but the last, in bytes.
 const LANE_LIMITS: [usize; LANES - 1] = [2 << 10, 8 << 10, 32 << 10, 128 << 10];
-/// A large renewal or response that is not read within this time and a round trip is held up by the link.
+/// The link counts as jammed if a large renewal or response is unread after this time plus a round trip.
 const JAM_AFTER: Duration = Duration::from_millis(250);
 
-/// Where a message waits.
+/// A priority class in the send queue. Lower lanes are sent first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane(u8);
 
 impl Lane {
-    /// The lane of small messages, and of all that must stay in order.
+    /// The highest-priority lane, for small messages and for messages that must stay in order.
     pub const FIRST: Self = Self(0);
 
-    /// The lane of a message of about this size that smaller ones may overtake.
+    /// Returns the lane for a message of size `bytes` that smaller messages may overtake.
     pub fn of_size(bytes: usize) -> Self {
         Self(LANE_LIMITS.partition_point(|limit| *limit < bytes) as u8)
     }
 }
 
-/// A message to send.
 #[derive(Debug, Default)]
 pub struct Outgoing {
-    /// Its JSON, which a payload may follow if the other side joins parts ([`holdfast_api::bulk`]).
+    /// The message's JSON, followed by a [`holdfast_api::bulk`] payload only if the peer supports parts.
     pub bytes: Vec<u8>,
-    /// Its lane, unless an earlier message about its backend waits in a later one.
+    /// The requested lane. It is demoted if an earlier message about the same backend waits in a later lane.
     pub lane: Lane,
-    /// The backend that it is about, if it is an action.
+    /// The backend that the message is about, if it is an action.
     pub backend: Option<String>,
-    /// From when on it is useless.
+    /// The time after which the message is dropped instead of sent.
     pub deadline: Option<Instant>,
 }
 
@@ -50,7 +50,7 @@ pub enum Frame {
     Text(String),
     /// A binary frame, for [`Parts`](super::Parts).
     Part(Vec<u8>),
-    /// A ping, whose pong is for [`SendQueue::pong`].
+    /// A ping. Pass the matching pong to [`SendQueue::pong`].
     Ping(Vec<u8>),
 }
 
@@ -58,7 +58,7 @@ pub enum Frame {
 struct Waiting {
     messages: VecDeque<Outgoing>,
     bytes: usize,
-    /// How much of the first message was sent in parts.
+    /// How many bytes of the first message have been sent as parts.
     sent_bytes: usize,
 }
 
@@ -73,28 +73,26 @@ impl Waiting {
     }
 }
 
-/// What one side of a socket has to send, except renewals. The caller bounds it.
+/// The outgoing messages of one socket, except renewals. The caller limits its size.
 #[derive(Debug, Default)]
 pub struct SendQueue {
     lanes: [Waiting; LANES],
     window: Window,
-    /// The other side joins parts.
+    /// Whether the peer can reassemble parts.
     sends_parts: bool,
     is_first_lane_only: bool,
     wants_ping: bool,
-    /// Backends whose message has left a later lane and was not read yet, with the position of its end.
+    /// The end position and backend of each message sent from a later lane that the peer has not read yet.
     unread: VecDeque<(u64, String)>,
     /// The end position and send time of each large message that bypassed this queue and is still unread.
     unread_urgent: VecDeque<(u64, Instant)>,
 }
 
 impl SendQueue {
-    /// For a new session.
     pub fn new(sends_parts: bool) -> Self {
         Self { sends_parts, ..Self::default() }
     }
 
-    /// Adds a message.
     pub fn push(&mut self, message: Outgoing) {
         let own = usize::from(message.lane.0);
         let holds_backend = |lane: &usize| {
@@ -105,7 +103,7 @@ impl SendQueue {
         self.lanes[lane].messages.push_back(message);
     }
 
-    /// Counts a message that was sent ahead of this queue.
+    /// Accounts for an urgent message of size `bytes` that bypassed this queue.
     pub fn count_urgent(&mut self, bytes: usize, now: Instant) {
         self.window.count(bytes);
         if Lane::of_size(bytes) > Lane::FIRST {
@@ -114,30 +112,30 @@ impl SendQueue {
         }
     }
 
-    /// Whether the link is still busy with an earlier renewal or response. Drones repeat a renewal that takes long, and each
-    /// repetition that is sent or answered meanwhile would make the next renewal take longer.
+    /// Returns whether the link is still busy with an earlier renewal or response. Drones retry a slow
+    /// renewal, and sending or answering the retries meanwhile would only delay the next renewal further.
     pub fn is_jammed(&self, now: Instant) -> bool {
         self.unread_urgent.front().is_some_and(|(_, at)| now >= *at + JAM_AFTER + self.window.round_trip())
     }
 
-    /// Makes a ping the next frame.
+    /// Schedules a ping as the next frame.
     pub fn ping(&mut self) {
         self.wants_ping = true;
     }
 
-    /// Takes the payload of a pong.
+    /// Handles a pong, which confirms how far the peer has read.
     pub fn pong(&mut self, payload: &[u8], now: Instant) {
         self.window.pong(payload, now);
         while self.unread.pop_front_if(|(end, _)| *end <= self.window.confirmed()).is_some() {}
         while self.unread_urgent.pop_front_if(|(end, _)| *end <= self.window.confirmed()).is_some() {}
     }
 
-    /// Holds all lanes but the first back, or releases them.
+    /// Pauses or resumes all lanes but the first.
     pub fn hold_large(&mut self, is_held: bool) {
         self.is_first_lane_only = is_held;
     }
 
-    /// The next frame, if one may be sent now.
+    /// Returns the next frame, if the window allows sending one now.
     pub fn next(&mut self, now: Instant) -> Option<Frame> {
         if std::mem::take(&mut self.wants_ping) || self.window.needs_ping(now) {
             return Some(Frame::Ping(self.window.ping(now)));
@@ -145,7 +143,7 @@ impl SendQueue {
         if self.window.is_full(now) { None } else { self.next_regardless(now) }
     }
 
-    /// The next frame even if the window is full, for a socket that is about to be closed.
+    /// Returns the next frame even if the window is full, to drain a socket that is about to close.
     pub fn next_regardless(&mut self, now: Instant) -> Option<Frame> {
         let is_late = |message: &Outgoing| message.deadline.is_some_and(|deadline| now >= deadline);
         for waiting in &mut self.lanes {
@@ -178,28 +176,27 @@ impl SendQueue {
         Some(frame)
     }
 
-    /// The backends of messages that wait, and of large ones that the other side has not read yet.
+    /// Returns the backends of queued messages, and of large messages that the peer has not read yet.
     pub fn underway(&self) -> impl Iterator<Item = &str> {
         self.lanes.iter().flat_map(Waiting::backends).chain(self.unread.iter().map(|(_, id)| id.as_str()))
     }
 
-    /// The number of messages that wait in a lane, and their bytes.
+    /// Returns the number of messages queued in `lane`, and their total size.
     pub fn waiting(&self, lane: Lane) -> (usize, usize) {
         let waiting = &self.lanes[usize::from(lane.0)];
         (waiting.messages.len(), waiting.bytes)
     }
 
-    /// The bytes that wait in all lanes.
     pub fn waiting_bytes(&self) -> usize {
         self.lanes.iter().map(|waiting| waiting.bytes).sum()
     }
 
-    /// The bytes that the other side is known to have read.
+    /// Returns the number of bytes that the peer is known to have read.
     pub fn confirmed_bytes(&self) -> u64 {
         self.window.confirmed()
     }
 
-    /// The bytes that were sent after those.
+    /// Returns the number of bytes sent that the peer has not confirmed yet.
     pub fn unconfirmed_bytes(&self) -> u64 {
         self.window.sent() - self.window.confirmed()
     }

@@ -1,4 +1,4 @@
-//! A read timeout that counts from the last byte, so that a large message on a slow link is no silence.
+//! A read timeout that restarts with each byte, so that a large message on a slow link does not time out.
 
 use std::io;
 use std::pin::Pin;
@@ -8,13 +8,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The cause of the [`io::Error`] of a [`SilenceLimit`].
+/// The inner error of the [`io::Error`] that [`SilenceLimit`] returns on a timeout.
 #[derive(Debug, thiserror::Error)]
 #[error("nothing was received in time")]
 pub struct Silence;
 
-/// A connection whose reads fail with [`Silence`] if no byte arrives for some time. Only the time in which the caller waits
-/// for bytes counts.
+/// A TCP stream whose reads fail with [`Silence`] after waiting `limit` for a byte.
 #[derive(Debug)]
 pub struct SilenceLimit {
     stream: TcpStream,
@@ -24,7 +23,6 @@ pub struct SilenceLimit {
 }
 
 impl SilenceLimit {
-    /// Limits the silence on `stream`.
     pub fn new(stream: TcpStream, limit: Duration) -> Self {
         Self { stream, limit, timer: Box::pin(sleep(limit)), is_waiting: false }
     }

@@ -1,20 +1,20 @@
-//! Limits the bytes in flight to what the link has lately delivered in the time that a renewal may wait.
+//! A send window, sized by the link's recent throughput so that a renewal never queues for long.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The window of an idle or very slow link, in bytes: half a second at 64 kbit/s.
 const BYTES_MIN: u64 = 4 * 1024;
-/// The largest window, in bytes. So much is in front of a renewal if a fast link suddenly becomes slow.
+/// The largest window. It bounds the bytes ahead of a renewal if a fast link suddenly slows down.
 const BYTES_MAX: u64 = 256 * 1024;
-/// The window holds what the link delivers in this time, and in two round trips so that it grows on a long link.
+/// The target queueing delay. The window covers this time plus two round trips at the measured rate.
 const DELAY: Duration = Duration::from_millis(200);
-/// A longer round trip is taken for a queue, which must not make the window larger.
+/// Caps the measured round trip, since a longer one indicates queueing and must not enlarge the window.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
 /// The link's rate is measured over this time.
 const RATE_SPAN: Duration = Duration::from_secs(1);
 
-/// Positions count bytes from the start of the session.
+/// The send window of one socket. Positions are byte offsets from the start of the session.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     sent: u64,
@@ -22,7 +22,7 @@ pub(super) struct Window {
     pinged: u64,
     /// The position up to which the other side has read.
     confirmed: u64,
-    /// The ping whose round trip is being measured.
+    /// The position and send time of the ping whose round trip is being measured.
     timed: Option<(u64, Instant)>,
     shortest_round_trip: Option<Duration>,
     /// When recent pongs arrived, and the position that was confirmed before each.
@@ -53,7 +53,7 @@ impl Window {
         ((delivered as f64 * time.div_duration_f64(RATE_SPAN)) as u64).clamp(BYTES_MIN, BYTES_MAX)
     }
 
-    /// The size of a part, and the distance between two pings, in bytes.
+    /// Returns the size of a part, which is also the number of bytes between pings.
     pub(super) fn step(&self, now: Instant) -> usize {
         (self.size(now) / 4) as usize
     }
@@ -66,7 +66,8 @@ impl Window {
         self.sent - self.pinged >= self.step(now) as u64
     }
 
-    /// The payload of the next ping. It counts as sent, so no two are equal.
+    /// Returns the next ping's payload: the send position. The ping itself advances it, so payloads are
+    /// unique.
     pub(super) fn ping(&mut self, now: Instant) -> Vec<u8> {
         self.count(size_of::<u64>());
         self.pinged = self.sent;
@@ -74,7 +75,7 @@ impl Window {
         self.sent.to_be_bytes().to_vec()
     }
 
-    /// Takes the payload of a pong. The other side may skip pings, and may send pongs unasked.
+    /// Advances `confirmed` to the position in a pong. The peer may skip pings, or send unsolicited pongs.
     pub(super) fn pong(&mut self, payload: &[u8], now: Instant) {
         let position = payload.try_into().map_or(0, u64::from_be_bytes);
         if position <= self.confirmed || position > self.pinged {
