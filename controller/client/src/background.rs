@@ -1,5 +1,5 @@
-//! The state that a client and its clones share with their tasks: lock rounds, retried releases, and watches
-//! that are starting.
+//! The state that a client shares with its background tasks: lock rounds, release retries and starting
+//! watches.
 
 use crate::lease_state::{LeaseId, LeaseSender};
 use futures::FutureExt;
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::runtime;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Most retried releases in flight while they succeed.
+/// Maximum number of concurrent release retries while releases are succeeding.
 const RELEASE_SLOTS: usize = 4;
 
 #[derive(Debug, Default)]
@@ -22,14 +22,14 @@ pub(crate) struct BackgroundWork {
     pub(crate) watches: StartingWatches,
 }
 
-/// The rounds of a client and its clones.
+/// The lock renewal rounds of a client and its clones.
 #[derive(Debug, Default)]
 pub(crate) struct LockRounds {
     pub(crate) classes: Mutex<HashMap<LeaseClass, RoundsOfClass>>,
     pub(crate) next_serial: AtomicU64,
 }
 
-/// What the locks of a round have in common, besides their namespace.
+/// The properties that locks must share, besides their namespace, to be renewed in one round.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseClass {
     pub(crate) cluster: ClusterRef,
@@ -37,7 +37,7 @@ pub(crate) struct LeaseClass {
     pub(crate) runtime: runtime::Id,
     /// The requested ttl. It is unknown for an adopted lock, and the cluster may have lowered it.
     pub(crate) ttl_ms: Option<u64>,
-    /// The granted time from renewal to soft deadline, which tells those ttls apart.
+    /// The granted time from renewal to soft deadline, which distinguishes the effective ttls.
     pub(crate) window_ms: u64,
 }
 
@@ -49,13 +49,13 @@ pub(crate) struct RoundsOfClass {
 
 #[derive(Debug)]
 pub(crate) struct RunningRound {
-    /// Weak, so that the round ends with its last lease.
+    /// The round's command channel. It is weak, so that the round ends when its last lease is dropped.
     pub(crate) changes: mpsc::WeakUnboundedSender<RoundChange>,
-    /// The free bytes of its request.
+    /// One permit for each byte still free in the round's renewal request.
     pub(crate) room: Arc<Semaphore>,
 }
 
-/// What a lease tells its round. It sends each of these once, which bounds the queue.
+/// A message from a lease to its round. A lease sends each variant once, which bounds the queue.
 #[derive(Debug)]
 pub(crate) enum RoundChange {
     Add { id: LeaseId, name: String, sender: LeaseSender },
@@ -81,12 +81,12 @@ impl Default for ReleaseRetries {
     }
 }
 
-/// The watches of a client that begin "now", and do not know their position yet.
+/// The watches that start from the current position, but have not learned that position yet.
 #[derive(Debug, Default)]
 pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
 
 impl StartingWatches {
-    /// Counts a watch as starting until the result is dropped.
+    /// Registers a watch as starting until the returned sender is dropped.
     pub(crate) fn add(&self) -> oneshot::Sender<()> {
         let (starting, begun) = oneshot::channel();
         self.pending().push(begun.shared());

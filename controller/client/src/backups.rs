@@ -1,4 +1,4 @@
-//! The age and the result of backups.
+//! Client methods for the status of backups.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -11,7 +11,7 @@ impl Client {
         Ok(self.run(&self.get(["ctrl", "files", "backups"])).await?.json::<BackupList>()?.backups)
     }
 
-    /// Tells the cluster what has become of a backup. Returns whether anything changed.
+    /// Reports a backup's start, result or removal to the cluster. Returns whether anything changed.
     pub async fn report_backup(&self, report: &BackupReport) -> Result<bool, ClientError> {
         Ok(self.run(&self.post(["ctrl", "files", "backups"], report)?).await?.json::<DrainResult>()?.updated)
     }

@@ -10,25 +10,25 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 
-/// Most JSON for the calls of one batch. A controller throttles a body above 64 KiB.
+/// Maximum JSON size of one batch's calls. A controller throttles a body above 64 KiB.
 pub(crate) const BATCH_BYTES_MAX: usize = 63 * 1024;
-/// Most batches of one queue in flight. Further calls queue, which makes the next batch larger.
+/// Maximum batches in flight per queue. Further calls wait, which makes the next batch larger.
 const SENDERS_MAX: usize = 2;
-/// A batch of up to so many calls is not split.
+/// A batch of up to this many calls is not split between senders.
 const UNSPLIT_CALLS: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct QueuedCall<R> {
-    /// The call's element of `calls`.
+    /// The call's JSON, as an element of the batch's `calls`.
     pub(crate) json: Vec<u8>,
-    /// The body of its plain request, if it is an acquisition.
+    /// The call's request body, if it is a lock acquisition.
     pub(crate) acquisition: Option<Bytes>,
     pub(crate) timeout: Duration,
-    /// Dropping this sends the call alone.
+    /// Receives the call's result. If it is dropped, the caller sends the call unbatched.
     pub(crate) result: oneshot::Sender<R>,
 }
 
-/// The queues of a client. A queue lives while a call uses it, so a call that finds none has no company.
+/// A client's batch queues. A queue lives only while calls use it, so its existence shows concurrency.
 #[derive(Debug)]
 pub(crate) struct BatchQueues<R>(Mutex<Vec<Weak<BatchQueue<R>>>>);
 
@@ -55,25 +55,26 @@ impl<R> BatchQueues<R> {
 #[derive(Debug)]
 pub(crate) struct BatchQueue<R> {
     pub(crate) cluster: ClusterRef,
-    /// A call is sent by its own runtime, since any other may be idle or shut down.
+    /// The runtime of the queue's calls. Only it sends them, since any other may be idle or shut down.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
-    /// The body of the last acquisition that had to wait. A batch would only turn the next such call away.
+    /// The body of the last acquisition that had to wait. Identical calls skip batching, which would refuse
+    /// them.
     pub(crate) contended: Mutex<Option<Bytes>>,
 }
 
 #[derive(Debug)]
 struct QueueState<R> {
     calls: VecDeque<QueuedCall<R>>,
-    /// The tasks that send batches.
+    /// The number of tasks that are sending batches.
     senders: usize,
     /// Whether a sender is about to call [`BatchQueue::take`].
     is_gathering: bool,
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns one sender's share of the calls in progress. If one batch had them all, the client and the controller
-    /// would take turns instead of working at the same time. Each call in progress holds a reference to its queue.
+    /// Returns one sender's share of the calls in progress, each of which holds a reference to the queue.
+    /// Splitting the calls lets the client and the controller work concurrently.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }
@@ -91,12 +92,13 @@ impl<R> BatchQueue<R> {
         needs_sender
     }
 
-    /// Records that a sender is free again, so that the calls that it wakes start no other.
+    /// Records that a sender is about to take a batch, so that the calls it wakes do not start another
+    /// sender.
     pub(crate) fn begin_gathering(&self) {
         self.state.lock().is_gathering = true;
     }
 
-    /// Takes the next batch, without the calls that were cancelled. If there is none, the sender must end.
+    /// Dequeues the next batch, skipping cancelled calls. On `None`, the sender must exit.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Vec<QueuedCall<R>>> {
         let mut state = self.state.lock();
         state.is_gathering = false;

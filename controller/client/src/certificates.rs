@@ -15,7 +15,7 @@ impl Client {
         self.fetch(["ctrl", "acme"], Vec::new()).await
     }
 
-    /// Has the cluster order and renew certificates, which accepts the CA's terms of service.
+    /// Enables ordering and renewing certificates by ACME. This accepts the CA's terms of service.
     pub async fn enable_acme(&self, request: &EnableAcme) -> Result<AcmeStatus, ClientError> {
         self.change_once(self.post(["ctrl", "acme"], request)?).await
     }
@@ -41,7 +41,7 @@ impl Client {
 
     /// Stops serving an installed certificate for one of its names. Returns whether there was one.
     pub async fn remove_certificate(&self, name: &str) -> Result<bool, ClientError> {
-        // An empty name, or `..`, would select another route.
+        // Reject an empty name or `..`, which would select another route.
         if name.trim_matches('.').is_empty() {
             return Err(FieldError::new("name", "must be a DNS name such as *.example.net").into());
         }

@@ -1,4 +1,4 @@
-//! The calls of the API, typed.
+//! [`Client`] and its typed methods for the core HTTP API.
 
 use crate::background::BackgroundWork;
 use crate::error::ClientError;
@@ -34,7 +34,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a backup may send nothing before it counts as broken.
+/// How long a backup stream may stay idle before it counts as broken.
 const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
@@ -60,13 +60,13 @@ impl Client {
         Self::with_tls(&urls.collect::<Result<Vec<_>, _>>()?, &tls)
     }
 
-    /// As [`Client::new`], with other CAs, or with a certificate of its own.
+    /// Like [`Client::new`], but with custom CAs or a client certificate.
     pub fn with_tls(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
         Transport::new(urls, tls, None).map(Self::over)
     }
 
-    /// As [`Client::with_tls`], with the access token in this file for the URLs that have none. The file is read again
-    /// whenever the token is refused, so write the new token before you revoke the old one.
+    /// Like [`Client::with_tls`], but reads the access token from `path` for the URLs that have none. The
+    /// file is reread whenever the token is refused, so write the new token before you revoke the old one.
     pub fn with_token_file(
         urls: &[ControllerUrl],
         tls: &ClientTls,
@@ -87,43 +87,44 @@ impl Client {
         }
     }
 
-    /// Returns a clone that keeps this cluster even if the client moves.
+    /// Returns a clone that stays with `cluster` even if the client moves to a restore.
     pub(crate) fn pinned_to(&self, cluster: ClusterRef) -> Self {
         Self { destination: Destination::Pinned(cluster), ..self.clone() }
     }
 
-    /// The cluster that a request would go to now.
+    /// Returns the cluster that a request would go to now.
     pub(crate) fn cluster(&self) -> ClusterRef {
         self.transport.cluster_of(&self.destination)
     }
 
-    /// Returns the same client with other options.
+    /// Returns a clone of this client that uses `options`.
     pub fn with_options(&self, options: RequestOptions) -> Self {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Returns the same client, with or without the rule that [`Self::hold`] ends the process at the hard deadline. Turn it
-    /// off only for work whose storage checks fencing tokens.
+    /// Returns a clone that sets whether [`Self::hold`] ends the process at the hard deadline. Turn that off
+    /// only for work whose storage checks fencing tokens.
     pub fn with_end_process(&self, end_process: bool) -> Self {
         Self { ends_process: end_process, ..self.clone() }
     }
 
-    /// The options of this client.
+    /// Returns this client's request options.
     pub fn options(&self) -> &RequestOptions {
         &self.options
     }
 
     /// Gets the backend that holds a key. If the key is free, a backend is started.
     ///
-    /// If the request names a key, a repeated attempt finds the key held: it returns the same backend, but `spawned` is false
-    /// even if an earlier attempt started it. Without a key a repeated attempt would start a second backend; an
-    /// `Idempotency-Key` prevents that and returns the first answer again. One attempt may take `wait_ms` and some seconds more.
+    /// If the request names a key, a retry returns the same backend, but `spawned` is false even if an
+    /// earlier attempt started it. Without a key, an `Idempotency-Key` keeps a retry from starting a second
+    /// backend. One attempt may take `wait_ms` plus a few seconds.
     ///
     /// The ttl in the response may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
     /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         let mut call = match self.options.idempotency_key {
-            // A `Value` sorts the fields. Calls with one `Idempotency-Key` need equal bytes, also across an upgrade.
+            // Go through `Value` to sort the fields: one `Idempotency-Key` needs equal bytes, even across
+            // upgrades.
             Some(_) => self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?,
             None => self.post(["ctrl", "connect"], request)?,
         };
@@ -136,7 +137,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // The controller has waited for one slice. A permanent refusal comes at once.
+                // Keep waiting if the controller waited out a slice. A permanent refusal would have come at
+                // once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -162,7 +164,7 @@ impl Client {
         self.run(&self.get(["pub", "b", backend, "status"])).await?.json()
     }
 
-    /// Ends a backend: `Soft` gives it its grace period, `Hard` kills it at once.
+    /// Terminates a backend: `Soft` gives it its grace period, and `Hard` kills it at once.
     pub async fn terminate(&self, backend: &str, kind: TerminationKind) -> Result<(), ClientError> {
         let verb = match kind {
             TerminationKind::Soft => "soft-terminate",
@@ -171,12 +173,12 @@ impl Client {
         self.run(&self.post_without_body(["ctrl", "b", backend, verb])).await.map(drop)
     }
 
-    /// Stops the start of new backends on a drone.
+    /// Stops scheduling new backends on a drone.
     pub async fn drain(&self, cluster: &str, drone: &str) -> Result<DrainResult, ClientError> {
         self.run(&self.post_without_body(["ctrl", "c", cluster, "d", drone, "drain"])).await?.json()
     }
 
-    /// As [`Self::drain`], with a deadline for the remaining backends; or undoes a drain.
+    /// Like [`Self::drain`], but can set a deadline for the remaining backends, or undo a drain.
     pub async fn drain_with(
         &self,
         cluster: &str,
@@ -186,8 +188,8 @@ impl Client {
         self.run(&self.post(["ctrl", "c", cluster, "d", drone, "drain"], request)?).await?.json()
     }
 
-    /// Declares that the machine of a drone is dead, or lets drones of Plane's use such a name again. The keys of its backends
-    /// are free at once: if one of them still runs, its key can get a second backend.
+    /// Declares a drone's machine dead or, with `undo`, lets a Plane drone reuse its name. The keys of its
+    /// backends are freed at once, so a key whose backend still runs can get a second backend.
     pub async fn declare_lost(
         &self,
         cluster: &str,
@@ -232,13 +234,13 @@ impl Client {
         self.fetch(["ctrl", "key", "status"], key_query(name, namespace)).await
     }
 
-    /// Gets the last programs that have held a key, how each ended, and how many wait for it. The key may be free.
+    /// Gets a key's former lock holders, how each hold ended, and the number of waiters. The key may be free.
     pub async fn lock_holders(&self, name: &str, namespace: &str) -> Result<LockHolders, ClientError> {
         self.fetch(["ctrl", "key", "holders"], key_query(name, namespace)).await
     }
 
-    /// Refuses further renewals of a key, so that its backend ends when the lease does. Its starts by the leader and by key URLs
-    /// are suspended too.
+    /// Refuses further renewals of a key, so that its backend terminates when the lease ends. Also suspends
+    /// starts of the key by the leader and by key URLs.
     pub async fn prevent_renewal(&self, name: &str, namespace: &str) -> Result<(), ClientError> {
         self.set_renewal("prevent-renewal", name, namespace).await
     }
@@ -253,7 +255,8 @@ impl Client {
         self.run(&Call { query: key_query(name, namespace), ..self.delete(["ctrl", "key"]) }).await.map(drop)
     }
 
-    /// Renews a key that this program holds. The deadlines count as those of [`Self::acquire_lock`].
+    /// Renews a key that this program holds. The deadlines count from this call, as in
+    /// [`Self::acquire_lock`].
     pub async fn renew_lock(&self, held: &HeldLock) -> Result<LockLease, ClientError> {
         self.transport.run(&self.post(["ctrl", "key", "renew"], held)?, &self.options).await?.json()
     }
@@ -270,7 +273,7 @@ impl Client {
         self.release_lock_with(&ReleaseLock { name, namespace, token, lost: false }).await
     }
 
-    /// As [`Self::release_lock`], and can tell the cluster that the lock was lost.
+    /// Like [`Self::release_lock`], but can also report that the lock was lost.
     pub async fn release_lock_with(&self, request: &ReleaseLock) -> Result<bool, ClientError> {
         let call = Call { batch_verb: Some("release"), ..self.post(["ctrl", "key", "release"], request)? };
         Ok(self.run(&call).await?.json::<ReleaseResult>()?.updated)
@@ -293,7 +296,7 @@ impl Client {
         self.listing(&["ctrl", "backends"], "backends", filter.fields(), filter.page_rows)
     }
 
-    /// Gets one backend, if the service knows it.
+    /// Gets one backend, or `None` if the cluster has no record of it.
     pub async fn get_backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
         // The API has no path for one backend. Listings are sorted by id, so it is the first prefix match.
         let filter =
@@ -326,19 +329,20 @@ impl Client {
         self.members_of(&reply)
     }
 
-    /// As [`Self::get_cluster`], but gets the possibly stale view of `url`. Makes one attempt.
+    /// Like [`Self::get_cluster`], but gets the possibly stale view of `url`. Makes one attempt.
     pub async fn get_cluster_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
         self.members_of(&self.transport.once(&call, &normal_url(url)?).await?)
     }
 
-    /// Gets the offsets that convert the cluster times in responses to times of day.
+    /// Gets the offsets that convert the cluster times in responses to wall-clock times.
     pub async fn clock_offsets(&self) -> Result<ClockOffsets, ClientError> {
         self.run(&self.get(["ctrl", "cluster", "clock"])).await?.json()
     }
 
-    /// Reads an answer whose reader may ask each member next.
+    /// Parses a `ClusterInfo`, and lets the members' URLs inherit the access token so that they can be
+    /// queried.
     fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
         let info: ClusterInfo = reply.json()?;
         self.transport.follow_members(&reply.url, &info);
@@ -370,7 +374,7 @@ impl Client {
         self.set_member_with(member, false).await
     }
 
-    /// As [`Self::set_member`]. With `accept_loss` the member becomes a voter without waiting for the
+    /// Like [`Self::set_member`]. With `accept_loss` the member becomes a voter without waiting for the
     /// replicas of the built-in store, so a majority of the voters may then lack some saves.
     pub async fn set_member_with(
         &self,
@@ -392,7 +396,7 @@ impl Client {
         self.remove_member_with(id, false).await
     }
 
-    /// As [`Self::remove_member`]. With `accept_loss` it does not wait for the replicas of the built-in
+    /// Like [`Self::remove_member`]. With `accept_loss` it does not wait for the replicas of the built-in
     /// store, so saves that only this member has are lost.
     pub async fn remove_member_with(
         &self,
@@ -403,14 +407,14 @@ impl Client {
         self.run(&Call { query: loss_query(accept_loss), ..call }).await?.json()
     }
 
-    /// Decides which of several checksums is right. Returns whether that was new.
+    /// Chooses the correct checksum when the replicas disagree. Returns whether anything changed.
     pub async fn accept_checksum(&self, checksum: &Checksum) -> Result<bool, ClientError> {
         let done: DrainResult =
             self.run(&self.post(["ctrl", "cluster", "checksum"], checksum)?).await?.json()?;
         Ok(done.updated)
     }
 
-    /// Lets a cluster that a restore has stopped grant and renew keys again. Returns whether it was stopped.
+    /// Resumes a cluster that stopped because a restore superseded it. Returns whether it was stopped.
     pub async fn resume_cluster(&self) -> Result<bool, ClientError> {
         let call = self.post_without_body(["ctrl", "cluster", "resume"]);
         Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
@@ -421,7 +425,8 @@ impl Client {
         self.raise_format_level_with(level, false).await
     }
 
-    /// The same. With `force` it goes ahead although the level's rules may stop applications.
+    /// Like [`Self::raise_format_level`]. With `force` it proceeds even if the level's rules may stop
+    /// applications.
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));
@@ -435,16 +440,16 @@ impl Client {
         Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
     }
 
-    /// Asks the leader at `url` to hand over, to the member `to` or to one that it chooses. Returns whether it did. Makes one
-    /// attempt.
+    /// Asks the leader at `url` to transfer leadership to `to`, or else to a member of its choice. Returns
+    /// whether it did. Makes one attempt.
     pub async fn transfer_leader_at(&self, url: &str, to: Option<u64>) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "transfer-leader"], &TransferLeader { to })?;
         let done: DrainResult = self.transport.once(&call, &normal_url(url)?).await?.json()?;
         Ok(done.updated)
     }
 
-    /// Creates an access token. Its secret is in the answer and nowhere else. If an attempt was lost after it had taken effect,
-    /// the next one is refused, since the name is in use: revoke that token, and create it again.
+    /// Creates an access token. Its secret appears only in the response. If a successful attempt's response
+    /// is lost, the retry is refused because the name is in use: revoke that token, and create it again.
     pub async fn issue_access_token(
         &self,
         request: &CreateAccessToken,
@@ -460,7 +465,7 @@ impl Client {
         self.listing(&["ctrl", "tokens"], "tokens", Vec::new(), page_rows)
     }
 
-    /// Revokes the access token of that name: it is refused from now on, and its sockets are closed.
+    /// Revokes the access token `name`, and closes the sockets that use it.
     pub async fn revoke_access_token(&self, name: &str) -> Result<(), ClientError> {
         let mut call = self.delete(["ctrl", "tokens"]);
         call.query = vec![("name", name.to_owned())];
@@ -477,7 +482,7 @@ impl Client {
         self.run(&self.get(["ctrl", "status"])).await?.json()
     }
 
-    /// Whether the controller at `url` can serve linearizable reads. Makes one attempt.
+    /// Returns whether the controller at `url` can serve linearizable reads. Makes one attempt.
     pub async fn ready_at(&self, url: &str) -> Result<bool, ClientError> {
         match self.transport.once(&self.get(["ctrl", "ready"]), &normal_url(url)?).await {
             Ok(_) => Ok(true),
@@ -500,7 +505,7 @@ impl Client {
         self.run(&call).await?.json()
     }
 
-    /// Returns the URL of the controller that responds, its response with the body unread, and its cluster.
+    /// Opens a stream. Returns the responding controller's URL, its unread response, and its cluster.
     pub(crate) async fn open_stream(
         &self,
         call: Call,
@@ -513,7 +518,7 @@ impl Client {
         }
     }
 
-    /// Streams the rows that the pages of a listing have in `field`.
+    /// Streams all rows of a paginated listing, which each page has in `field`.
     pub(crate) fn listing<T: DeserializeOwned + Send>(
         &self,
         path: &[&str],
@@ -533,8 +538,8 @@ impl Client {
         })
     }
 
-    /// Sends a request after the watches that were created before it have begun. Renewals and streams must
-    /// not wait for that, and use the transport directly.
+    /// Sends a request once all earlier watches have started. Renewals and streams must not wait, so they use
+    /// the transport directly.
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.after_starting_watches().await;
         self.transport.run(call, &self.options).await
@@ -592,7 +597,7 @@ pub struct SnapshotStream {
 }
 
 impl SnapshotStream {
-    /// The controller that makes the backup.
+    /// Returns the URL of the controller that is sending the backup.
     pub fn url(&self) -> &str {
         &self.url
     }

@@ -9,8 +9,8 @@ use holdfast_api::names::check_name;
 use serde::Serialize;
 
 impl Client {
-    /// Begins an upload of code for a template with this content, which need not exist yet. An earlier upload
-    /// can then no longer be committed. `holdfast templates put --code` takes all steps of an upload.
+    /// Begins a code upload for a template, which need not exist yet. This invalidates any earlier
+    /// uncommitted upload. `holdfast templates put --code` performs all steps of an upload.
     pub async fn begin_code_upload(
         &self,
         template: &str,
@@ -19,12 +19,12 @@ impl Client {
         self.ask_store(self.post(path(template, "upload")?, spawn_config)?).await
     }
 
-    /// Commits the save that an upload has written. The template's field `code` may then have its id.
+    /// Commits an uploaded save. Its id can then be used as the template's `code`.
     pub async fn commit_code(&self, template: &str, save: Save) -> Result<Save, ClientError> {
         self.ask_store(self.post(path(template, "commit")?, &CodeCommit { save })?).await
     }
 
-    /// Has the drones that could start this version download its code. Repeat it until none is pending.
+    /// Makes the drones that could start this version download its code. Repeat until no drone is pending.
     pub async fn fetch_code(
         &self,
         template: &str,
@@ -33,7 +33,7 @@ impl Client {
         self.ask_store(self.post(path(template, "fetch")?, spawn_config)?).await
     }
 
-    /// Gets all that [`Self::list_files`] has, and the reserved keys that hold code.
+    /// Like [`Self::list_files`], but also lists the reserved keys that hold templates' code.
     pub async fn list_files_and_code(&self) -> Result<Vec<FilesInfo>, ClientError> {
         let filter = vec![("code", Some("true".to_owned()))];
         self.listing(&["ctrl", "files"], "files", filter, None).try_collect().await

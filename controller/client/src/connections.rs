@@ -1,7 +1,7 @@
-//! The HTTP clients of a [`Transport`](crate::transport::Transport), whose limits grow on a slow link.
+//! The HTTP clients of a [`Transport`](crate::transport::Transport), whose timeouts grow on a slow link.
 //!
-//! reqwest fixes the timeouts of a client, so each level of patience has its own client and pool. A connect that
-//! times out raises the level, and a quick response resets it.
+//! reqwest fixes a client's timeouts when it is built, so each [`Patience`] level has its own client. A
+//! connect timeout raises the level, and a quick response resets it.
 
 use holdfast_tls::ClientTls;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,34 +11,32 @@ use std::time::Duration;
 const FACTORS: [u32; 3] = [1, 4, 16];
 /// Timeout of a TCP connect and its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for [`Connections::patient`]. The timeout of the attempt still applies.
+/// The connect timeout of [`Connections::patient`]. The attempt's own timeout still applies.
 const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(600);
-/// A response within this time shows a link on which the first level can connect.
+/// A response within this time shows a fast link, and resets the timeouts to the first level.
 const QUICK_RESPONSE: Duration = Duration::from_millis(250);
 /// Idle time before a keep-alive probe, which detects a lost machine before a long attempt times out.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
-/// Time between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Unanswered probes after which the connection is closed.
 const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent bytes may be unacknowledged before the connection is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an idle connection is kept, at any level.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How slow a link is allowed to be. It is an index into [`FACTORS`].
+/// A timeout level for slow links, as an index into [`FACTORS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Patience(usize);
 
 impl Patience {
     pub(crate) const MAX: Self = Self(FACTORS.len() - 1);
 
-    /// The highest level whose connect times out within `limit`, or else the first.
+    /// Returns the highest level whose connect timeout is at most `limit`, or else the first.
     pub(crate) fn within(limit: Duration) -> Self {
         Self(FACTORS.iter().rposition(|factor| CONNECT_TIMEOUT * *factor <= limit).unwrap_or(0))
     }
 
-    /// The lowest level whose connect may take `limit`, or else the last.
+    /// Returns the lowest level whose connect timeout is at least `limit`, or else the last.
     pub(crate) fn covering(limit: Duration) -> Self {
         FACTORS.iter().position(|factor| CONNECT_TIMEOUT * *factor >= limit).map_or(Self::MAX, Self)
     }
@@ -51,7 +49,7 @@ impl Patience {
         CONNECT_TIMEOUT * self.factor()
     }
 
-    /// How much longer than at the first level an attempt may take.
+    /// Returns how much longer an attempt may take at this level than at the first.
     pub(crate) fn extra_time(self) -> Duration {
         self.connect_timeout() - CONNECT_TIMEOUT
     }
@@ -60,7 +58,7 @@ impl Patience {
 #[derive(Debug)]
 pub(crate) struct Connections {
     by_level: Vec<reqwest::Client>,
-    /// For calls whose connection may take as long as their attempt.
+    /// The client for calls that may spend their whole attempt on connecting.
     pub(crate) patient: reqwest::Client,
     level: AtomicUsize,
 }
@@ -100,7 +98,7 @@ impl Connections {
 
 fn http_client(tls: &ClientTls, connect_timeout: Duration, factor: u32) -> reqwest::Result<reqwest::Client> {
     holdfast_resolver::http::client(tls, connect_timeout)
-        // A proxy would turn every failed connection into an answer of its own.
+        // Bypass HTTP proxies, whose error responses would hide that a connection failed.
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
         .tcp_nodelay(true)

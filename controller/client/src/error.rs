@@ -1,4 +1,4 @@
-//! Why a request did not succeed, by what the caller can do about it.
+//! The client's error type, classified by how the caller can react.
 
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 
@@ -43,18 +43,18 @@ pub enum ClientError {
     /// The response is not from a Holdfast controller, or is from a version that this client does not know.
     #[error("{url} does not respond like a Holdfast controller: {detail}")]
     BadResponse {
-        /// Where it came from.
+        /// The URL that sent the response.
         url: String,
-        /// What is wrong with it.
+        /// The problem with the response.
         detail: String,
     },
-    /// A URL is not that of a controller, or there are none or too many.
+    /// A controller URL is invalid, or there are none or too many.
     #[error(transparent)]
     BadUrl(#[from] FieldError),
 }
 
 impl ClientError {
-    /// Why the service refused, if it did.
+    /// Returns the reason if the service refused the request.
     pub fn kind(&self) -> Option<ApiErrorKind> {
         match self {
             Self::Refused(error, _) => Some(error.kind),

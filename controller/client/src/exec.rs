@@ -9,7 +9,7 @@ use holdfast_api::exec::{
 use holdfast_api::{ApiErrorKind, bulk};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// A controller waits up to 9 s for the drone.
+/// Timeout of one attempt. It exceeds the 9 s that a controller waits for the drone.
 const ATTEMPT_MS: u64 = 12_000;
 
 /// A command that was started by [`Client::exec`]. One task may write while another reads.
@@ -21,9 +21,9 @@ pub struct Execution {
     client: Client,
     started: ExecStarted,
     written: AtomicU64,
-    /// How much input the next request takes.
+    /// The maximum input size of the next request.
     chunk_bytes: AtomicUsize,
-    /// The last write has failed or was cancelled.
+    /// Whether the last write failed or was cancelled.
     is_input_cut: AtomicBool,
     sequence: AtomicU64,
 }
@@ -39,7 +39,7 @@ impl Client {
         };
         let started = loop {
             match self.run(&call).await {
-                // The controller has waited for the backend, so this needs no pause.
+                // Retry without a pause, since the controller has already waited for the backend.
                 Err(error) if error.kind() == Some(ApiErrorKind::ChangeInProgress) => {}
                 reply => break reply?.json()?,
             }
@@ -56,7 +56,7 @@ impl Client {
 }
 
 impl Execution {
-    /// The id of the backend in which it runs.
+    /// Returns the id of the backend in which the command runs.
     pub fn backend(&self) -> &str {
         &self.started.backend
     }
@@ -65,12 +65,13 @@ impl Execution {
         ["ctrl", "b", &self.started.backend, "exec", &self.started.id].into_iter().chain(last)
     }
 
-    /// Also repeats a request while the drone is not connected, as after a change of leader.
+    /// Sends a request about the command, retrying while the drone is disconnected, as after a leader change.
     async fn ask_drone(&self, call: Call) -> Result<Reply, ClientError> {
         let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
         self.client.run(&call).await.map_err(|error| match error {
             _ if error.kind() == Some(ApiErrorKind::InvalidRequest) => error,
-            // These errors would say that nothing was done.
+            // Map these errors to `OutcomeUnknown`: they imply that nothing was done, but the command has
+            // started.
             ClientError::Unreachable { .. } | ClientError::Refused(..) => ClientError::OutcomeUnknown {
                 detail: format!("the command has started, and can no longer be reached: {error}"),
             },
@@ -88,7 +89,7 @@ impl Execution {
         self.ask_drone(call).await?.json()
     }
 
-    /// Waits until the command has got these bytes. Returns false if it takes no more input.
+    /// Writes `bytes` to the command's input. Returns false if the command accepts no more input.
     ///
     /// Each call takes a round trip, so write a large input in pieces of a megabyte or more.
     pub async fn write(&self, mut bytes: &[u8]) -> Result<bool, ClientError> {
@@ -107,8 +108,8 @@ impl Execution {
         Ok(bytes.is_empty())
     }
 
-    /// Ends its input. Fails after a write that has failed or was cancelled, since the command would take a
-    /// part of its input for the whole.
+    /// Closes the command's input. Fails after a failed or cancelled write, since the command would mistake
+    /// truncated input for complete.
     pub async fn end_input(&self) -> Result<(), ClientError> {
         if self.is_input_cut.load(Relaxed) {
             let detail = "the last write did not complete, so the input is not ended; close the command";
@@ -118,17 +119,17 @@ impl Execution {
         Ok(())
     }
 
-    /// Changes the size of its terminal.
+    /// Resizes the command's terminal.
     pub async fn resize(&self, size: TerminalSize) -> Result<(), ClientError> {
         self.send(|input| input.terminal = Some(size)).await.map(drop)
     }
 
-    /// Shows that the caller is still there, while it is not reading.
+    /// Keeps the command from being closed as abandoned while the caller is not reading.
     pub async fn keep_alive(&self) -> Result<(), ClientError> {
         self.send(|_| {}).await.map(drop)
     }
 
-    /// Waits for output. The last has `exit`, and comes once the key's files are saved.
+    /// Waits for the next output. The last output has `exit`, and arrives once the key's files are saved.
     pub async fn read(&self) -> Result<ExecOutput, ClientError> {
         loop {
             let query = vec![("after", self.sequence.load(Relaxed).to_string())];
@@ -142,7 +143,7 @@ impl Execution {
         }
     }
 
-    /// Has its drone forget it. If it is still running, it is ended with its children.
+    /// Releases the command on its drone, terminating it and its children if it is still running.
     pub async fn close(self) -> Result<(), ClientError> {
         self.client.run(&self.client.delete(self.path(None))).await.map(drop)
     }

@@ -13,13 +13,13 @@ use holdfast_api::files::{
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
 use serde::de::DeserializeOwned;
 
-/// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
+/// Minimum timeout of an attempt in which the controller waits for a drone and its store.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
-/// The same for a restore that waits for a backend's end, and for a fork. The controller allows 5 minutes.
+/// Minimum timeout of a fork, or of a restore that stops a backend. The controller allows 5 minutes.
 const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
 
 impl Client {
-    /// Gets how far a key's files are saved. Refused as `NotFound` if the key has never had files.
+    /// Gets the state of a key's files. Refused as `NotFound` if the key has never had files.
     pub async fn files(&self, name: &str, namespace: &str) -> Result<FilesInfo, ClientError> {
         self.fetch(["ctrl", "key", "files"], key_query(name, namespace)).await
     }
@@ -40,17 +40,17 @@ impl Client {
         Ok(self.ask_store::<FilesHistory>(call).await?.saves)
     }
 
-    /// Has the drone with a key's unsaved files save them now, also while a backend runs. If the state in the
-    /// response is `Saving`, the save is not done yet. With a `checkpoint`, the save gets that name and is
-    /// kept until [`Self::forget_files_save`]; one that is not done yet is then
-    /// [`ClientError::OutcomeUnknown`], and the request can be repeated.
+    /// Saves a key's unsaved files now, even while a backend runs. If the returned state is `Saving`, the
+    /// save is still in progress. With a `checkpoint`, the save gets that name and is kept until
+    /// [`Self::forget_files_save`]; an unfinished save is then [`ClientError::OutcomeUnknown`], and can be
+    /// retried.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
         self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
     }
 
-    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set
-    /// aside on their drone. With `restart` the key need not be free: its backend is terminated, and its
-    /// changes are saved first.
+    /// Restores a free key's files to a save, by default the last one. Unsaved changes are set aside on their
+    /// drone. With `restart` the key need not be free: its backend is terminated, and its changes are saved
+    /// first.
     ///
     /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
     /// backend has written since. [`Self::files`] shows what happened.
@@ -64,7 +64,7 @@ impl Client {
         self.ask_store_once(self.post(["ctrl", "key", "files", "forget"], request)?).await
     }
 
-    /// Copies a key's files to a free key that has none, and returns the state of that one. It is not retried
+    /// Copies a key's files to a free key that has none, and returns the target's state. It is not retried
     /// after an attempt that may have taken effect.
     pub async fn copy_files(&self, request: &CopyFiles) -> Result<FilesInfo, ClientError> {
         self.ask_store_once(with_long_timeout(self.post(["ctrl", "key", "files", "copy"], request)?)).await
@@ -84,7 +84,7 @@ impl Client {
         self.ask_store_once(if request.restart { with_long_timeout(call) } else { call }).await
     }
 
-    /// Makes the save that was written under that lock the key's files, and releases the lock.
+    /// Commits the save written after [`Self::begin_files_import`] as the key's files, and releases the lock.
     pub async fn commit_files_import(&self, commit: &FilesCommit) -> Result<FilesInfo, ClientError> {
         self.ask_store(self.post(["ctrl", "key", "files", "import", "commit"], commit)?).await
     }
@@ -100,9 +100,9 @@ impl Client {
         self.take_over_files_with(store, false).await
     }
 
-    /// As [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over although the
-    /// controllers' directories may lack some saves. While they are being merged, the request is refused as
-    /// `ChangeInProgress`, and has to be repeated.
+    /// Like [`Self::take_over_files`]. With `accept_loss` the built-in store is taken over even if the
+    /// controllers' directories may lack some saves. Retry while it is refused as `ChangeInProgress`, which
+    /// means that the directories are being merged.
     pub async fn take_over_files_with(
         &self,
         store: Option<&str>,
@@ -118,14 +118,13 @@ impl Client {
         self.ask_store(self.get(["ctrl", "files", "status"])).await
     }
 
-    /// Has every controller begin to read and repair its whole replica. [`Self::files_status`] shows when
-    /// each is done.
+    /// Starts verifying and repairing every controller's replica. [`Self::files_status`] shows the progress.
     pub async fn verify_files(&self) -> Result<FilesStatus, ClientError> {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
 
-    /// Gathers each key's newest save in the built-in store, and gets what a take-over would lose. Repeat the
-    /// request while it is refused as `ChangeInProgress`.
+    /// Gathers each key's newest save in the built-in store, and returns the saves that a take-over would
+    /// lose. Retry while it is refused as `ChangeInProgress`.
     pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
         self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
@@ -139,9 +138,8 @@ impl Client {
         self.listing(&["ctrl", "files", "heads"], "heads", Vec::new(), page_rows)
     }
 
-    /// Points free keys at another store, which this program has claimed and to which it has copied their
-    /// saves. A repeated request changes nothing. Of a template's code, it must have copied all `checkpoints`
-    /// too.
+    /// Switches free keys to another store, which this program must have claimed and copied their saves to.
+    /// For a template's code it must have copied all `checkpoints` too. The request is idempotent.
     pub async fn move_files(&self, request: &MoveFiles) -> Result<MovedFiles, ClientError> {
         let mut call = self.post(["ctrl", "files", "move"], request)?;
         if request.keys.iter().any(|key| is_code_key(&key.namespace, &key.name)) {
@@ -154,7 +152,7 @@ impl Client {
         self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
     }
 
-    /// These requests span the log and the store, so no `Idempotency-Key` makes a retry safe.
+    /// Like `ask_store`, without retries. The request spans the log and the store, so no retry is safe.
     async fn ask_store_once<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.ask_store(Call { is_repeatable: false, ..call }).await
     }

@@ -1,5 +1,3 @@
-//! The verdict on the cluster's health.
-
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::targets::normal_url;

@@ -1,4 +1,4 @@
-//! Who holds a key: getting and stopping the holder.
+//! Client methods to look up and stop the holder of a key.
 
 use crate::client::{Client, key_query};
 use crate::error::ClientError;
@@ -17,18 +17,19 @@ use tokio::time::sleep;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Holder {
-    /// Its fencing token.
+    /// The holder's fencing token.
     pub token: u64,
-    /// What the program calls itself. A leader publishes its address here.
+    /// The program's self-reported name. A program that uses the key for leader election publishes its
+    /// address here.
     pub holder: Option<String>,
-    /// The id of the backend.
+    /// The backend's id, if a backend holds the key.
     pub backend: Option<String>,
-    /// The tag with which it has acquired the key.
+    /// The tag with which the key was acquired.
     pub tag: String,
 }
 
 impl Holder {
-    /// Returns `None` if the key has expired.
+    /// Returns the holder of `key`, or `None` if the key has expired.
     pub(crate) fn of_key(key: KeyInfo) -> Option<Self> {
         let KeyInfo { token, holder, backend, tag, expires_in_ms, .. } = key;
         (expires_in_ms > 0).then(|| Self { token, backend: holder.is_none().then_some(backend), holder, tag })
@@ -51,7 +52,7 @@ impl Client {
         Ok(self.holder_and_cluster(name, namespace).await?.map(|(holder, _)| holder))
     }
 
-    /// Ends whoever holds a key now, and waits until that holder no longer has it. Returns that holder, or `None`
+    /// Stops the current holder of a key, and waits until it has lost the key. Returns that holder, or `None`
     /// if the key was free.
     ///
     /// A backend is terminated gracefully. A program learns of the stop at its next renewal, and its key is free
@@ -85,7 +86,7 @@ impl Client {
         }
     }
 
-    /// Also returns a client of the cluster that has responded.
+    /// Returns the key's holder, and a client pinned to the cluster that responded.
     async fn holder_and_cluster(
         &self,
         name: &str,

@@ -20,9 +20,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Shortest silence that counts as lost contact, in milliseconds. A healthy watch is silent for 5 s.
+/// Minimum silence that counts as lost contact. A healthy watch can be silent for 5 s.
 const SILENCE_MS_MIN: u64 = 7_000;
-/// How long the report of a new holder waits for that holder's ttl, which its event lacks.
+/// Timeout for looking up a new holder's ttl, which its event lacks. The lookup delays the report.
 const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream of [`Client::watch_holder`].
@@ -32,8 +32,8 @@ pub struct HolderWatch {
 }
 
 impl HolderWatch {
-    /// Whether the last value came from the cluster. If not, that value was `None`, and the key may well be held.
-    /// It is also false before the first value.
+    /// Returns whether the last value came from the cluster. If not, that value was `None`, although the key
+    /// may be held. Also false before the first value.
     pub fn is_known(&self) -> bool {
         self.is_known
     }
@@ -62,9 +62,9 @@ impl Client {
     /// Yields the holder of a key now, and again whenever it changes. `None` means that the key is free, or that
     /// the holder is [not known](HolderWatch::is_known).
     ///
-    /// The stream never ends, and waits through outages of any length. Once it has had no contact for the ttl of the
-    /// last holder, it yields `None`. When it has contact again, or has missed changes, it goes on with the present
-    /// holder. An error is a refusal, such as `Forbidden` or that of another cluster; the next read tries again.
+    /// The stream never ends, and survives outages of any length. After no contact for the last holder's ttl,
+    /// it yields `None`. After reconnecting or missing changes, it continues with the current holder. An
+    /// error is a refusal, such as `Forbidden` or a response from another cluster; the next read retries.
     pub fn watch_holder(&self, name: &str, namespace: &str) -> HolderWatch {
         let follower = HolderFollower {
             client: self.clone(),
@@ -88,7 +88,7 @@ struct HolderFollower {
     client: Client,
     name: String,
     namespace: String,
-    /// `None` until the key has been listed, and again after a gap in the events.
+    /// The key's events. `None` until the key has been listed, and again after a gap in the events.
     events: Option<BoxStream<'static, Result<KeyEvent, ClientError>>>,
     reported: HolderReport,
     /// The ttl of the last holder whose ttl could be read.
@@ -138,7 +138,7 @@ impl HolderFollower {
                 return Ok(holder);
             }
         }
-        // A name sorts before all others that it is a prefix of.
+        // List one row by prefix: the key itself sorts before all longer names.
         let namespace = Some(self.namespace.clone());
         let prefix = Some(self.name.clone());
         let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);
@@ -165,7 +165,7 @@ impl HolderFollower {
 }
 
 async fn until_silent(contact: LastContact, silence_ms: u64) {
-    // A watch makes contact only while it is read, so one that was not read for long first gets a chance.
+    // Give the watch time to make contact, since it receives nothing while it is not being polled.
     sleep(Duration::from_millis(ROUND_MS_MIN)).await;
     loop {
         let at_ms = contact.at_ms();
@@ -176,7 +176,7 @@ async fn until_silent(contact: LastContact, silence_ms: u64) {
     }
 }
 
-/// Whether waiting does not help. A gateway's page for an error of its own does not count.
+/// Returns whether `error` is permanent. A gateway's 5xx page counts as transient.
 fn is_lasting(error: &ClientError) -> bool {
     is_rejection(error)
         && !matches!(error, ClientError::BadResponse { detail, .. } if detail.starts_with("status 5"))

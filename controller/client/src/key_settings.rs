@@ -9,9 +9,10 @@ use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, KeyHost, KnownKey, is_host_name};
 use holdfast_api::{ApiErrorKind, FieldError};
 
-/// A controller waits 12 s for the backend to end, and 15 s each for a drone to save and delete the files.
+/// Timeout of one deletion attempt. A controller waits 12 s for the backend, and 15 s each to save and
+/// delete.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
-/// Enough for the backend of a dead drone to expire, at a ttl of ten minutes.
+/// Enough attempts for a dead drone's backend to expire, at a ttl of ten minutes.
 const DELETE_ATTEMPTS_MAX: usize = 52;
 
 impl Client {
@@ -33,7 +34,7 @@ impl Client {
 
     /// Removes a host name. Returns whether it existed.
     pub async fn remove_host(&self, host: &str) -> Result<bool, ClientError> {
-        // An empty name, or `..`, would select another route.
+        // Reject an empty name or `..`, which would select another route.
         if !is_host_name(&host.trim_end_matches('.').to_ascii_lowercase()) {
             return Err(FieldError::new("host", "must be a DNS name such as acme.example.net").into());
         }
@@ -49,7 +50,7 @@ impl Client {
         self.listing(&["ctrl", "hosts"], "hosts", vec![("namespace", namespace)], page_rows)
     }
 
-    /// Streams the keys that are held or asleep.
+    /// Streams all known keys, both held and sleeping.
     pub fn list_all_keys(
         &self,
         filter: KeyFilter,
@@ -64,7 +65,7 @@ impl Client {
     }
 
     /// Kills the key's backend, revokes its URLs, and deletes its files, alarm, variables and host names.
-    /// Returns whether anything was stored of it. If its drone is dead, this waits until the key has expired.
+    /// Returns whether the key had any data. If its drone is dead, this waits until the key has expired.
     pub async fn delete_key(&self, name: &str, namespace: &str) -> Result<bool, ClientError> {
         let key = KeyName { name: name.to_owned(), namespace: namespace.to_owned() };
         let call = self.post(["ctrl", "key", "delete"], &key)?;

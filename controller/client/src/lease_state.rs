@@ -1,4 +1,4 @@
-//! What is known of a lease.
+//! The state and deadlines of a lease.
 
 use holdfast_api::lock::LockLease;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Those of a request that was sent no earlier than `asked_ms`.
+    /// Computes the deadlines of `lease`, whose request was sent no earlier than `asked_ms`.
     pub(crate) fn new(asked_ms: u64, lease: &LockLease) -> Self {
         let at = |in_ms: u64| asked_ms.saturating_add(in_ms);
         Self {
@@ -37,20 +37,21 @@ pub enum Lost {
     NotHolder,
 }
 
-/// What is known of a [`Lease`](crate::Lease).
+/// The state of a [`Lease`](crate::Lease).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseState {
     /// The lease is held until these deadlines, and longer if it is renewed.
     Held(Deadlines),
-    /// The lease is lost for good. These were its last deadlines.
+    /// The lease is permanently lost, with the reason and its last deadlines.
     Lost(Lost, Deadlines),
 }
 
-/// How a round tells a lease of its state.
+/// The channel by which a renewal round publishes a lease's state.
 #[derive(Debug)]
 pub(crate) struct LeaseSender {
     pub(crate) state: watch::Sender<LeaseState>,
-    /// Set together with the state. [`Lost`] is released, so it cannot gain a variant.
+    /// Whether the lease was stopped, set together with `state`. The public [`Lost`] enum cannot gain a
+    /// variant.
     pub(crate) was_stopped: Arc<AtomicBool>,
 }
 

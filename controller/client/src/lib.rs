@@ -1,8 +1,8 @@
 //! The client of Holdfast, which keeps at most one running backend per key.
 //!
-//! - [`Client::connect_key`] leads to the backend of a key, and has a drone start one if there is none.
-//! - [`Client::hold`] runs work of this program under a key, without a drone, and ends it in time if the key is lost.
-//! - [`Lease`] holds such a key for a program that stops its work itself.
+//! - [`Client::connect_key`] returns the backend of a key, and starts one if the key is free.
+//! - [`Client::hold`] runs this program's work under a key, and cancels it in time if the key is lost.
+//! - [`Lease`] holds and renews a key for a program that stops its work itself.
 //! - Each other method of [`Client`] is one call of the HTTP API, with the messages in [`types`].
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
@@ -41,25 +41,26 @@
 //!            Done │ Retry {url, delay} │ OutcomeUnknown │ Unreachable
 //! ```
 //!
-//! `policy`, `targets` and `sse` make the decisions, and `transport` and `stream` do the IO. Concurrent acquires, releases
-//! and connects make their first attempts by one request (`sharing`).
+//! `policy`, `targets` and `sse` make the decisions, and `transport` and `stream` do the IO. `sharing`
+//! batches the first attempts of concurrent acquires, releases and connects into one request.
 //!
 //! Invariants:
 //!
 //! 1. A request that may have taken effect is never reported as failed, but as [`ClientError::OutcomeUnknown`] (the design's
 //!    invariant 8). After an attempt with an unknown outcome, only a definite answer to a later attempt settles it.
-//! 2. Every request can be repeated safely. A `connect` without a key, the acquisition of a lock, and the changes in `templates`
-//!    have the same id in every attempt: the caller's `Idempotency-Key` or a random one. No other request needs one.
-//!    The exceptions are in `files`: a restore, a deletion, the start of an import and a take-over are not sent again after an
-//!    attempt that may have taken effect.
-//! 3. Retries end: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer wait, and each attempt has
-//!    a timeout. An attempt at a frozen or cut-off controller is given up after about a second, if another one is healthy.
-//! 4. A request does not ask a controller again before the time that its `Retry-After` names. The renewal of a [`Lease`]
-//!    is the exception: it is paced by the time that the lease has left.
+//! 2. Every request can be retried safely. A `connect` without a key, a lock acquisition, and the changes in
+//!    `templates` send the same id in every attempt: the caller's `Idempotency-Key` or a random one. Other
+//!    requests are idempotent. The exceptions are in `files`: a restore, a deletion, the start of an import
+//!    and a take-over are not retried after an attempt that may have taken effect.
+//! 3. Retries are bounded: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer
+//!    wait, and each attempt has a timeout. An attempt at a frozen or partitioned controller is abandoned
+//!    after about a second, if another controller is healthy.
+//! 4. A request honours each controller's `Retry-After`. The exception is the renewal of a [`Lease`], which
+//!    is paced by the lease's remaining time.
 //! 5. An access token is sent only where [`holdfast_api::credentials`] allows it, and is never printed.
 //! 6. Status streams and watches yield each event once and in order, however often they reconnect.
-//! 7. No request takes effect in another cluster than the client's. A [`Lease`] and a watch keep their cluster even if the
-//!    client moves to a restore of it.
+//! 7. No request takes effect in a cluster other than the client's. A [`Lease`] and a watch stay with their
+//!    cluster even if the client moves to a restore of it.
 #![warn(missing_docs)]
 
 mod background;

@@ -7,30 +7,31 @@ use serde_json::value::RawValue;
 use std::collections::HashMap;
 use std::future::Future;
 
-/// Which keys to list.
+/// A filter for listing keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyFilter {
-    /// Only this namespace; `Some("")` is the default namespace.
+    /// Lists only this namespace; `Some("")` is the default namespace.
     pub namespace: Option<String>,
-    /// Only names that begin with this.
+    /// Lists only names with this prefix.
     pub prefix: Option<String>,
-    /// Rows of a page; if absent, the service's maximum for a stream, and its default for a single page.
+    /// The page size. Defaults to the service's maximum for a stream, and to its default for a single page.
     pub page_rows: Option<usize>,
 }
 
-/// Which backends to list. Assign to the fields of the default, which lists all.
+/// A filter for listing backends. Start from the default, which lists all, and set its fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackendQuery {
-    /// Only ids that begin with this.
+    /// Lists only ids with this prefix.
     pub prefix: Option<String>,
-    /// Only those of the key with this name.
+    /// Lists only the backends of the key with this name.
     pub key: Option<String>,
-    /// Only this namespace. With `key` it defaults to that of the access token, or else to the empty one.
+    /// Lists only this namespace. With `key` it defaults to the access token's namespace, or else the empty
+    /// one.
     pub namespace: Option<String>,
-    /// Only those that were started from this template.
+    /// Lists only the backends that were started from this template.
     pub template: Option<String>,
-    /// Rows of a page; if absent, the service's maximum for a stream, and its default for a single page.
+    /// The page size. Defaults to the service's maximum for a stream, and to its default for a single page.
     pub page_rows: Option<usize>,
 }
 
@@ -41,16 +42,16 @@ impl BackendQuery {
     }
 }
 
-/// Which drones to list.
+/// A filter for listing drones.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DroneFilter {
-    /// Only this cluster.
+    /// Lists only the drones of this cluster.
     pub cluster: Option<String>,
-    /// Rows of a page; if absent, the service's maximum for a stream, and its default for a single page.
+    /// The page size. Defaults to the service's maximum for a stream, and to its default for a single page.
     pub page_rows: Option<usize>,
 }
 
-/// The query string of a listing.
+/// Builds the query parameters of a listing.
 pub(crate) fn query(
     fields: impl IntoIterator<Item = (&'static str, Option<String>)>,
     page_rows: Option<usize>,
@@ -79,7 +80,7 @@ where
     F: Fn(Option<String>) -> Fut,
     Fut: Future<Output = Result<(Vec<T>, Option<String>), ClientError>>,
 {
-    // The state is the cursor of the next page; none after the last page.
+    // The unfold state holds the next page's cursor, or `None` after the last page.
     stream::try_unfold((fetch, Some(None::<String>)), |(fetch, at)| async move {
         let Some(cursor) = at else { return Ok(None) };
         let (rows, next) = fetch(cursor.clone()).await?;

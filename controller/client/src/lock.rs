@@ -12,16 +12,16 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Most renewals by which an acquisition whose response came late tries to get deadlines that lie ahead.
+/// Maximum renewals with which a slow acquisition tries to get deadlines that are still in the future.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between rounds of attempts during a wait. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
-/// Shortest time between two warnings that a wait gets no response.
+/// Minimum time between two warnings that the cluster is not responding to a wait.
 pub(crate) const WARN_EVERY_MS: u64 = 60_000;
-/// How long a withdrawal is tried. If it fails, the key expires.
+/// Timeout for withdrawing an acquisition. If the withdrawal fails, the key expires.
 pub(crate) const WITHDRAW_MS: u64 = 2_000;
 
-/// Whether the error says nothing about the key, and may pass.
+/// Returns whether `error` is transient, and says nothing about the key.
 pub(crate) fn is_transient(error: &ClientError) -> bool {
     matches!(
         error,
@@ -35,7 +35,8 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // A gateway's error page. Its statuses 429 and 502 to 504 count as lost attempts instead.
+        // `BadResponse` is a gateway's error page. Its statuses 429 and 502 to 504 count as lost attempts
+        // instead.
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }
@@ -43,11 +44,11 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
 
 /// An acquisition that may hold a key unknown to its caller. Dropping it frees the key in the background.
 struct Unsettled {
-    /// Once the token is known, a client of the cluster that has granted it.
+    /// The client to withdraw with. Once the token is known, it is pinned to the granting cluster.
     client: Client,
-    /// `None` if there is nothing to take back.
+    /// The claim to withdraw, or `None` if there is nothing to undo.
     claim: Option<WithdrawClaim>,
-    /// Once the token is known, the key is released by it. Unlike a withdrawal, that leaves no record in the cluster.
+    /// The token, once known. The key is then released by token, which unlike a withdrawal leaves no record.
     token: Option<u64>,
 }
 
@@ -73,7 +74,7 @@ impl Unsettled {
         })
     }
 
-    /// Returns the task, which outlives the caller's future.
+    /// Spawns the withdrawal as a task, so that it outlives the caller's future.
     fn withdraw(&mut self) -> Option<JoinHandle<()>> {
         Some(Handle::try_current().ok()?.spawn(self.withdrawal()?))
     }
@@ -86,18 +87,19 @@ impl Drop for Unsettled {
 }
 
 impl Client {
-    /// Acquires a key for this program. [`Lease`](crate::Lease) does that and renews it.
+    /// Acquires a key for this program without renewing it. [`Lease`](crate::Lease) does both.
     ///
-    /// It waits for `wait_ms`, however long that is (`u64::MAX` is forever), also through outages. The deadlines in the result
-    /// count from the moment when this function was called.
+    /// Waits up to `wait_ms` (`u64::MAX` is forever), even through outages. The returned deadlines count from
+    /// the moment when this function was called.
     ///
-    /// If it fails, or its future is dropped ([`Self::finish_withdrawals`]), a key that was acquired meanwhile is freed. Not so if
-    /// the options have an `Idempotency-Key`, under which an earlier call may be at work.
+    /// If the call fails or its future is dropped, a key acquired meanwhile is freed (see
+    /// [`Self::finish_withdrawals`]). It is not freed if the options have an `Idempotency-Key`, since an
+    /// earlier call may be using it.
     pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
         self.acquire(request, false).await.map(|(lease, _)| lease)
     }
 
-    /// Also returns a client of the cluster that has granted the key.
+    /// Implements `acquire_lock`, and also returns a client pinned to the granting cluster.
     pub(crate) async fn acquire(
         &self,
         request: &AcquireLock,
@@ -138,7 +140,7 @@ impl Client {
             if let Some(withdrawal) = unsettled.withdraw() {
                 let _ = withdrawal.await;
             }
-            // The key was lost or stopped before it could be used.
+            // Retry after a transient error, or if the key was lost or stopped before it could be used.
             let may_pass =
                 is_lost || error.kind() == Some(ApiErrorKind::RenewalPrevented) || is_transient(&error);
             if has_own_key || wait.left_ms() == 0 || !may_pass {
@@ -186,8 +188,8 @@ impl Client {
         }
     }
 
-    /// The deadlines of an acquisition, counted from `called_ms`. It is renewed first if the response is late, or may be a replay,
-    /// whose deadlines the API counts from the first attempt.
+    /// Returns an acquisition's deadlines, counted from `called_ms`. Renews first if the response was late,
+    /// or may be a replay, whose deadlines count from the first attempt.
     async fn confirm(
         &self,
         request: &AcquireLock,

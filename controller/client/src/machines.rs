@@ -41,13 +41,13 @@ impl Client {
         self.remove_machine_with(name, false).await
     }
 
-    /// As [`Self::remove_machine`], with the `accept_loss` of [`Self::remove_member_with`].
+    /// Like [`Self::remove_machine`], with `accept_loss` as in [`Self::remove_member_with`].
     pub async fn remove_machine_with(&self, name: &str, accept_loss: bool) -> Result<(), ClientError> {
         let call = Call { query: loss_query(accept_loss), ..self.delete(["ctrl", "machines", name]) };
         self.run(&call).await.map(drop)
     }
 
-    /// As [`Self::remove_machine_with`], but also revokes the machine's key URLs.
+    /// Like [`Self::remove_machine_with`], but also revokes the machine's key URLs.
     pub async fn remove_stolen_machine(&self, name: &str, accept_loss: bool) -> Result<(), ClientError> {
         let mut query = loss_query(accept_loss);
         query.push(("stolen", "true".to_owned()));

@@ -5,11 +5,11 @@ use crate::error::ClientError;
 use crate::transport::Call;
 use holdfast_api::output::{KeyOutput, KeyOutputs, LastProbe, SlowFiles};
 
-/// The controller waits up to 10 s for the drones.
+/// Timeout of one attempt. It exceeds the 10 s that the controller waits for the drones.
 const ATTEMPT_MS: u64 = 15_000;
 
 impl Client {
-    /// Lists the backends of a key whose output can be read, also those that are no longer on record.
+    /// Lists a key's backends whose output can be read, including backends that the cluster has forgotten.
     pub async fn key_outputs(&self, name: &str, namespace: &str) -> Result<KeyOutputs, ClientError> {
         let query = key_query(name, namespace);
         let call = Call { attempt_ms: ATTEMPT_MS, query, ..self.get(["ctrl", "key", "outputs"]) };

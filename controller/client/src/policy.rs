@@ -5,34 +5,31 @@ use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_members::MemberList;
 use std::collections::HashMap;
 
-/// How long a request is retried by default, in milliseconds.
 const DEADLINE_MS_DEFAULT: u64 = 30_000;
-/// How long a request is retried by default while no controller can be reached, in milliseconds.
 const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
-/// Default time-out of one attempt, in milliseconds: a little more than the 5 s within which a controller answers, if only
-/// with `NoLeader` or `OutcomeUnknown`. `connect` has its own.
+/// Default timeout of one attempt: just above the 5 s within which a controller responds, if only with an
+/// error. `connect` has its own timeout.
 const ATTEMPT_MS_DEFAULT: u64 = 6_000;
-/// Pause after all controllers were asked once without success, in milliseconds. It doubles with each round.
+/// The initial backoff after all controllers were tried without success. It doubles with each round.
 const BACKOFF_MS_MIN: u64 = 20;
-/// Longest pause between rounds, in milliseconds.
 pub(crate) const BACKOFF_MS_MAX: u64 = 500;
 /// Longest `Retry-After` that is honoured, in milliseconds.
 const RETRY_AFTER_MS_MAX: u64 = 10_000;
 
-/// How long to try, and how. All times are in milliseconds.
+/// The retry and timeout settings of a request. All times are in milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestOptions {
-    /// No attempt begins later than this after the first. One that is in flight continues until its timeout.
+    /// No attempt begins later than this after the first. An attempt in flight continues until its timeout.
     pub deadline_ms: u64,
     /// Give up earlier if no controller could be reached for this long; 0 means after each was asked once.
     pub all_unreachable_ms: u64,
-    /// Time-out of one attempt. It grows by up to 15 s after connects have timed out.
+    /// Timeout of one attempt. It grows by up to 15 s after connects have timed out.
     pub attempt_ms: u64,
     /// Whether to retry a request that was refused because no drone can take the backend.
     pub retry_no_drone: bool,
     /// Sent as `Idempotency-Key`. The service refuses another request with the same key.
     pub idempotency_key: Option<String>,
-    /// Names the requests in the logs of controllers and drones: see [`holdfast_api::request_id`].
+    /// Identifies the requests in the logs of controllers and drones: see [`holdfast_api::request_id`].
     pub request_id: Option<String>,
 }
 
@@ -52,7 +49,6 @@ impl Default for RequestOptions {
 /// How one attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptOutcome {
-    /// A success.
     Answered,
     /// The service answered with an error.
     Refused { kind: ApiErrorKind, retry_after_ms: Option<u64> },
@@ -60,38 +56,35 @@ pub(crate) enum AttemptOutcome {
     NotConnected,
     /// The request was sent, and then the connection broke or the attempt timed out.
     Lost,
-    /// The answer is not that of a controller.
+    /// The response did not come from a controller.
     Garbled,
 }
 
-/// What to do next.
+/// The next step after an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// Return the answer, which may be a refusal.
     Done,
-    /// Send the request again.
     Retry { url: String, delay_ms: u64 },
-    /// Report that the outcome is unknown.
     OutcomeUnknown,
-    /// Report that no controller can be reached.
     Unreachable,
 }
 
-/// The state of one request over all its attempts.
+/// The retry state of one request across its attempts.
 #[derive(Debug)]
 pub(crate) struct Plan {
     started_ms: u64,
     deadline_ms: u64,
     all_unreachable_ms: u64,
     retry_no_drone: bool,
-    /// Whether the request changes anything: if not, a lost attempt has no outcome that could be unknown.
+    /// Whether the request changes state. If not, a lost attempt never makes the outcome unknown.
     changes_state: bool,
     /// Whether the request may be sent again after an attempt that may have taken effect.
     pub(crate) is_repeatable: bool,
     pub(crate) retries_overloaded: bool,
     /// Whether an attempt may have taken effect.
     pub(crate) maybe_applied: bool,
-    /// How often all controllers were asked.
+    /// The number of completed passes over all controllers.
     round: u32,
     /// The controllers that were asked in this round.
     tried: Vec<String>,
@@ -99,7 +92,7 @@ pub(crate) struct Plan {
     not_before_ms: HashMap<String, u64>,
     /// When a connection was last made; at first the start of the request.
     last_contact_ms: u64,
-    /// Attempts without a connection since then.
+    /// The number of consecutive attempts that failed to connect.
     unconnected: usize,
 }
 
@@ -128,8 +121,8 @@ impl Plan {
         self.last_contact_ms = now_ms;
     }
 
-    /// Decides what follows an attempt at `url` that ended with `outcome` at `now_ms`, of which `targets` has been told.
-    /// `jitter` is a random number in `0.0..1.0`.
+    /// Decides the next step after an attempt at `url` ended with `outcome`, which must already be recorded
+    /// in `targets`. `jitter` is a random number in `0.0..1.0`.
     pub(crate) fn decide(
         &mut self,
         url: &str,
@@ -156,7 +149,8 @@ impl Plan {
                 match kind {
                     ApiErrorKind::NoLeader => {}
                     ApiErrorKind::OutcomeUnknown => self.maybe_applied |= self.changes_state,
-                    // The other controllers would answer the same.
+                    // These errors apply to the whole cluster, so back off instead of trying another
+                    // controller.
                     ApiErrorKind::Overloaded if self.retries_overloaded => whole_service = true,
                     ApiErrorKind::NoDroneAvailable if self.retry_no_drone => whole_service = true,
                     _ => return Decision::Done,
@@ -187,8 +181,8 @@ impl Plan {
         }
     }
 
-    /// The controller that may be asked first, and in how many milliseconds. One that was not asked in this round needs no
-    /// pause; a `Retry-After` counts for all. Among equals the first of `order` is chosen.
+    /// Returns the controller that can be tried soonest, and the delay in milliseconds. An untried controller
+    /// needs no backoff, but `Retry-After` always applies. Ties go to the first in `order`.
     fn next(
         &mut self,
         order: &[String],
@@ -213,19 +207,19 @@ impl Plan {
     }
 }
 
-/// The pause after `round` (from 0): 50 to 100 % of a value that doubles up to [`BACKOFF_MS_MAX`].
+/// Returns the backoff after `round` (from 0): 50 to 100 % of a value that doubles up to [`BACKOFF_MS_MAX`].
 pub(crate) fn backoff_ms(round: u32, jitter: f64) -> u64 {
     let pause = jittered(Backoff::from_ms(BACKOFF_MS_MIN, BACKOFF_MS_MAX).pause(round), jitter);
     u64::try_from(pause.as_millis()).unwrap_or(BACKOFF_MS_MAX)
 }
 
-/// How long an attempt at a renewal may have no response before the next controller is asked too. `left_ms` is the time until the
-/// soft deadline.
+/// Returns how long to wait for a renewal before hedging at the next controller. `left_ms` is the time until
+/// the soft deadline.
 pub(crate) fn renewal_overdue_ms(left_ms: u64) -> u64 {
     (left_ms / 4).clamp(50, 2_000)
 }
 
-/// Pause after a failed renewal. The second of `Retry-After` would be a third of what a 6 s ttl allows.
+/// Returns the pause after a failed renewal. It ignores `Retry-After`, whose 1 s is too long for a 6 s ttl.
 pub(crate) fn renewal_pause_ms(left_ms: u64) -> u64 {
     (left_ms / 40).clamp(10, 250)
 }

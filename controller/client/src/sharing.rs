@@ -1,6 +1,6 @@
-//! Makes the first attempts of concurrent acquires, releases and connects by one `POST /ctrl/batch`.
+//! Batches the first attempts of concurrent acquires, releases and connects into one `POST /ctrl/batch`.
 //!
-//! A task of its own sends each batch, so that a caller that is cancelled does not cancel the others.
+//! Batches are sent by a separate task, so that cancelling one caller does not cancel the others.
 
 use crate::batch_queue::{BATCH_BYTES_MAX, BatchQueue, QueuedCall};
 use crate::transport::{
@@ -20,9 +20,9 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long nothing is shared after a batch was refused.
+/// How long batching is disabled after a batch was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// A batch without a response no longer occupies its sender after this long. Its connection alone may be dead.
+/// How long a sender waits for a batch before starting the next, in case only that connection is dead.
 const STALL: Duration = Duration::from_millis(250);
 
 type Queue = Arc<BatchQueue<SharedAttempt>>;
@@ -34,8 +34,8 @@ struct EndedBatch {
 }
 
 impl Transport {
-    /// Makes the first attempt of `call` in a batch. Returns no attempt if nothing was done, and the call must go alone.
-    /// Later calls have company while the caller keeps the returned queue.
+    /// Makes the first attempt of `call` in a batch, or returns no attempt if it must be sent alone. Later
+    /// calls are batched for as long as the caller keeps the returned queue.
     pub(crate) async fn share(
         self: &Arc<Self>,
         call: &Call,
@@ -73,7 +73,7 @@ impl Transport {
         loop {
             run_ready_tasks().await;
             let Some(calls) = queue.take() else { return };
-            // A single call takes its plain route, where it may wait for a key without occupying a sender.
+            // Send a lone call on its own route, where it can wait for a key without occupying a sender.
             if calls.len() == 1 || self.is_falling_back() {
                 continue;
             }
@@ -96,13 +96,14 @@ impl Transport {
         EndedBatch { url, attempt, leader }
     }
 
-    /// Gives each call its result, or drops it so that it goes alone.
+    /// Delivers each call's result, or drops its channel so that the caller sends it alone.
     fn settle(&self, queue: &Queue, calls: Vec<QueuedCall<SharedAttempt>>, ended: EndedBatch) {
         let EndedBatch { url, attempt, leader } = ended;
         match attempt.status() {
-            // Each call follows the client's move to another cluster by its own rules.
+            // Another cluster responded: send each call alone, since each decides whether to follow the move.
             Some(MISDIRECTED_STATUS) => return,
-            // A controller of 0.7 or a gateway does not allow the route. The URL is no worse for plain requests.
+            // A 0.7 controller or a gateway rejects the batch route. Fall back without counting the URL as
+            // failed.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }
@@ -115,7 +116,7 @@ impl Transport {
             for (call, result) in calls.into_iter().zip(results) {
                 match result.status {
                     SEND_ALONE_STATUS => *queue.contended.lock() = call.acquisition,
-                    // A plain request rereads the token file.
+                    // Retry the call alone, since only an unbatched request rereads the token file.
                     401 | 403 => {}
                     _ => drop(call.result.send((url.clone(), attempt_of(&result, body, &url, queue)))),
                 }
@@ -127,7 +128,7 @@ impl Transport {
         }
     }
 
-    /// Returns the attempt of each call in a batch that has brought no results.
+    /// Converts a batch that returned no results into the failed attempt to report for each call.
     fn failure_of_call(&self, batch: &Attempt) -> Attempt {
         match batch {
             Attempt::Refused(error, status, after_ms) => Attempt::Refused(error.clone(), *status, *after_ms),
@@ -179,7 +180,7 @@ fn call_json(verb: &str, call: &Call) -> Option<Vec<u8>> {
     (json.len() <= BATCH_BYTES_MAX / 2).then_some(json)
 }
 
-/// `result` borrows from `response`.
+/// Converts one call's `result`, which must borrow from `response`, into an attempt.
 fn attempt_of(result: &CallResult<'_>, response: &Bytes, url: &str, queue: &Queue) -> Attempt {
     let body = result.body.map_or_default(|body| response.slice_ref(body.get().as_bytes()));
     if (200..300).contains(&result.status) {
@@ -189,8 +190,8 @@ fn attempt_of(result: &CallResult<'_>, response: &Bytes, url: &str, queue: &Queu
     refusal(result.status, &body, result.retry_after, false)
 }
 
-/// Moves this task behind the tasks that are ready, so that their calls join the batch. `yield_now` would keep
-/// it where no other worker can steal it while one of them blocks the thread.
+/// Requeues this task behind the ready tasks, so that their calls join the batch. Unlike with `yield_now`,
+/// another worker can steal the task if one of them blocks the thread.
 async fn run_ready_tasks() {
     let mut has_yielded = false;
     poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! A parser of server-sent events. No IO in here.
+//! A parser for server-sent events. It does no IO.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,6 @@ const EVENT_BYTES_MAX: usize = 64 * 1024;
 /// Longest id, in bytes. Every later event gets a copy of it.
 const ID_BYTES_MAX: usize = 256;
 
-/// One event.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Event {
     /// The latest id that the stream has given.
@@ -31,17 +30,16 @@ pub(crate) enum SseError {
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     line: Vec<u8>,
-    /// Whether the last byte was a CR: a LF after it does not end another line.
+    /// Whether the last byte was a CR, so that a following LF does not end another line.
     after_cr: bool,
     id: Option<String>,
     data: Option<String>,
     ready: VecDeque<Event>,
-    /// The latest id whose event, or whose block without data, was complete.
+    /// The id of the last complete block, with or without data.
     complete_id: Option<String>,
 }
 
 impl Parser {
-    /// Parses the next bytes.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), SseError> {
         for &byte in bytes {
             let lf_of_crlf = self.after_cr && byte == b'\n';
@@ -56,12 +54,11 @@ impl Parser {
         Ok(())
     }
 
-    /// The next complete event.
     pub(crate) fn next(&mut self) -> Option<Event> {
         self.ready.pop_front()
     }
 
-    /// Where the stream continues after all events that [`Self::next`] has given, once there is no other.
+    /// Returns the id from which to resume the stream. Valid only once [`Self::next`] has returned `None`.
     pub(crate) fn last_id(&self) -> Option<&str> {
         self.complete_id.as_deref()
     }
@@ -88,7 +85,7 @@ impl Parser {
                 }
                 None => self.data = Some(value.to_owned()),
             },
-            // Comments, which have an empty field name, `event` and `retry`.
+            // Ignore comments (an empty field name), `event` and `retry`.
             _ => {}
         }
         Ok(())

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// If nothing arrives for this long, not even a comment, the stream reconnects: a proxy may have lost it.
+/// The stream reconnects after this long without any bytes, since a proxy may have dropped it.
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// When a watch last received anything, on `CLOCK_BOOTTIME`. Clones share it.
@@ -39,7 +39,7 @@ impl LastContact {
     }
 }
 
-/// One connection.
+/// One connection to a server-sent event stream.
 struct Events {
     url: String,
     response: Response,
@@ -54,7 +54,7 @@ impl Events {
         Ok(Self { url, response, cluster, parser: Parser::default(), contact: LastContact::default() })
     }
 
-    /// The next event; `None` once the connection has ended or must be replaced.
+    /// Returns the next event, or `None` once the connection has ended or must be replaced.
     async fn next(&mut self, client: &Client) -> Result<Option<Event>, ClientError> {
         loop {
             if let Some(event) = self.parser.next() {
@@ -95,10 +95,10 @@ impl Events {
     }
 }
 
-/// Pauses between connections that bring nothing.
+/// Backoff between reconnections that deliver no event.
 #[derive(Default)]
 struct Pauses {
-    /// Connections since the last event.
+    /// The number of connections since the last event.
     quiet_rounds: u32,
 }
 
@@ -147,17 +147,17 @@ impl Client {
 
     /// Watches keys being acquired and freed. Each event comes once and in order, even across leader changes.
     ///
-    /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::list_keys_page`]). What had
-    /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
+    /// To miss nothing, list the keys first, and watch from the `index` of the first page
+    /// ([`Self::list_keys_page`]). Events that a later page already reflects are repeated; their token is no
+    /// larger than that in the key's row.
     ///
     /// Without `from`, the watch connects at once, or at its first read if there is no tokio runtime yet.
-    /// Later requests of this client and its clones wait until it has begun, for their deadline at most. So
-    /// it shows every change that they make or do not see yet. If it could not begin, its first item is the
-    /// error.
+    /// Later requests of this client and its clones wait for it to start, up to their deadline, so the watch
+    /// shows every change that they make or do not see yet. If it cannot start, its first item is the error.
     ///
-    /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
-    /// `Gone` stays: the watch was interrupted for so long that events are missing, or another cluster has replaced the
-    /// watched one. Then list the keys again.
+    /// The stream never ends. After an error, the next read reconnects and resumes. Only `Gone` is permanent:
+    /// events were lost during a long interruption, or another cluster has replaced the watched one. Then
+    /// list the keys again.
     pub fn watch_keys(
         &self,
         watch: KeyWatch,
@@ -165,7 +165,7 @@ impl Client {
         self.watch_keys_noting(watch, LastContact::default())
     }
 
-    /// As [`Self::watch_keys`], and records in `contact` whenever something arrives.
+    /// Like [`Self::watch_keys`], but also updates `contact` whenever bytes arrive.
     pub(crate) fn watch_keys_noting(
         &self,
         watch: KeyWatch,
@@ -183,7 +183,7 @@ impl Client {
         stream::unfold(watching, |mut watching| async move {
             let next = watching.next().await;
             if next.is_err() {
-                // The next call connects again.
+                // Drop the connection, so that the next read reconnects.
                 watching.open = None;
             }
             Some((next, watching))
@@ -255,7 +255,7 @@ impl Follow {
                 continue;
             };
             let message: BackendStatusMessage = open.read(&event)?;
-            // A controller that ignores `Last-Event-ID` sends the history again.
+            // Skip old statuses, since a controller that ignores `Last-Event-ID` resends the history.
             if self.last.is_none_or(|last| message.status > last) {
                 self.last = Some(message.status);
                 self.pauses.event_came();
@@ -267,9 +267,9 @@ impl Follow {
 
 struct Watching {
     client: Client,
-    /// Its `from` moves on.
+    /// The watch's parameters. `from` advances with each event.
     watch: KeyWatch,
-    /// The first connection of a watch that begins now.
+    /// The pending first connection of a watch that has no `from`.
     starting: Option<oneshot::Receiver<Result<Events, ClientError>>>,
     open: Option<Events>,
     pauses: Pauses,
@@ -287,7 +287,7 @@ fn gone_if_moved(error: ClientError) -> ClientError {
 }
 
 impl Watching {
-    /// Its positions mean nothing in another cluster.
+    /// Switches to the connection `events`, and pins its cluster, since positions are valid only there.
     fn continue_on(&mut self, events: Events) {
         self.client = self.client.pinned_to(events.cluster.clone());
         self.open = Some(Events { contact: self.contact.clone(), ..events });

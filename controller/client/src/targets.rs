@@ -1,11 +1,11 @@
-//! Checks the controllers that a client is given.
+//! Validates the controller URLs that a client is configured with.
 
 use holdfast_api::address::advertised_url;
 use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_members::Members;
 pub use holdfast_members::URLS_MAX;
 
-/// Checks a controller's URL and brings it into the form in which URLs are compared.
+/// Validates a controller's URL and normalises it for comparison.
 pub(crate) fn normal_url(url: &str) -> Result<String, FieldError> {
     advertised_url("controller URL", url)
 }

@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 impl Client {
-    /// As [`Self::store_template`], without the warnings.
+    /// Like [`Self::store_template`], but discards the warnings.
     pub async fn put_template(
         &self,
         name: &str,
@@ -52,7 +52,7 @@ impl Client {
         self.run(&self.get(below(name, "versions")?)).await?.json()
     }
 
-    /// Stores a version that one backend at a time gets, until the cluster releases it or finds it broken.
+    /// Starts a trial: one backend at a time runs the new version, until the cluster releases it or it fails.
     pub async fn start_trial(&self, name: &str, request: &TrialRequest) -> Result<TrialInfo, ClientError> {
         self.change_once(self.post(below(name, "trial")?, request)?).await
     }
@@ -63,7 +63,7 @@ impl Client {
         Ok(self.change_once::<DrainResult>(call).await?.updated)
     }
 
-    /// Stores an earlier version again, as a new one. Running backends keep theirs.
+    /// Stores an earlier version again, as a new one. Running backends keep their version.
     pub async fn roll_back_template(
         &self,
         name: &str,
@@ -90,13 +90,13 @@ impl Client {
         self.listing(&["ctrl", "templates"], "templates", Vec::new(), page_rows)
     }
 
-    /// Deletes a template that no kept key names, which ends its key URLs and deletes its alarms. Its backends keep running.
+    /// Deletes a template that no kept key uses, with its key URLs and alarms. Its backends keep running.
     pub async fn delete_template(&self, name: &str) -> Result<(), ClientError> {
         let call = self.delete(path(name)?);
         self.change_once::<DrainResult>(call).await.map(drop)
     }
 
-    /// Has the leader start a key whenever it is free. Returns whether anything changed.
+    /// Makes the leader start a key whenever it is free. Returns whether anything changed.
     pub async fn keep_key(&self, request: &KeepKey) -> Result<bool, ClientError> {
         self.change_key("keep", request).await
     }
@@ -106,7 +106,8 @@ impl Client {
         self.change_key("unkeep", &KeyName { name: name.to_owned(), namespace: namespace.to_owned() }).await
     }
 
-    /// Sets or moves a key's alarm. From its time on, the key is kept until its backend moves or deletes the alarm, or exits with 0.
+    /// Sets or moves a key's alarm. Once it is due, the key is kept until its backend moves or deletes the
+    /// alarm, or exits with 0.
     pub async fn wake_key(&self, request: &WakeKey) -> Result<AlarmInfo, ClientError> {
         self.change_once(self.post(["ctrl", "key", "wake"], request)?).await
     }
@@ -142,14 +143,14 @@ impl Client {
         Ok(done.updated)
     }
 
-    /// Without an `Idempotency-Key`, a retry would store a second version, or report that nothing changed.
+    /// Sends `call` with an `Idempotency-Key`, so that a retry neither repeats the change nor reports none.
     pub(crate) async fn change_once<T: DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
         call.idempotency_key.get_or_insert_with(random_idempotency_key);
         self.run(&call).await?.json()
     }
 }
 
-/// The name is checked here because an empty one, or `..`, would select another route.
+/// Returns a template's path. Validates `name`, since an empty name or `..` would select another route.
 fn path(name: &str) -> Result<[&str; 3], ClientError> {
     check_name("template", name)?;
     Ok(["ctrl", "templates", name])

@@ -15,11 +15,11 @@ pub(crate) struct TokenFile {
 impl TokenFile {
     pub(crate) fn open(path: &Path) -> Result<Self, FieldError> {
         let token = Mutex::new(AccessToken::read(path, File::open(path))?);
-        // The program may change its working directory.
+        // Store an absolute path, since the program may change its working directory.
         Ok(Self { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), token })
     }
 
-    /// Returns `None` for a pipe, which could block forever if it was opened again.
+    /// Rereads the token. Returns `None` for a pipe, since reopening it could block forever.
     pub(crate) async fn read_again(&self) -> Option<Result<AccessToken, FieldError>> {
         let path = self.path.clone();
         let read = move || {

@@ -1,4 +1,4 @@
-//! Sends requests and reads answers. [`crate::policy`] decides about retries.
+//! Sends requests and reads responses. [`crate::policy`] decides about retries.
 
 use crate::batch_queue::BatchQueues;
 use crate::connections::{Connections, Patience};
@@ -30,20 +30,20 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The status with which a call fails once another cluster has replaced the one that the call is for.
+/// The status with which a call fails once another cluster has replaced its target cluster.
 pub(crate) const MISDIRECTED_STATUS: u16 = 421;
-/// Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
+/// Maximum response size. A full page of the longest keys is about 5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How much of an unexpected answer an error shows, in bytes.
+/// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
 /// Timeout of an attempt beyond its wait. A controller may need 5 s for a read and 5 s for a log entry.
 const AFTER_WAIT_MS: u64 = 12_000;
 /// Time for retries after a wait, so that losing its last attempt does not leave the outcome unknown.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed, and the probe's shortest timeout.
+/// How long a request or stream may be silent before its controller is probed. Also the minimum probe
+/// timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
-/// Pause between later probes.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause within a probe while the controller names no leader.
 const PROBE_POLL: Duration = Duration::from_millis(100);
@@ -69,12 +69,12 @@ impl Wait {
     }
 }
 
-/// What the attempts of a call have shown besides its result.
+/// Facts about a call's attempts that the caller needs besides the result.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
-    /// When the last one was sent, on `CLOCK_BOOTTIME`.
+    /// When the last attempt was sent, on `CLOCK_BOOTTIME`.
     pub(crate) last_sent_ms: u64,
-    /// Whether one may have taken effect without a response that says so.
+    /// Whether any attempt may have taken effect without being confirmed.
     pub(crate) any_unknown: bool,
 }
 
@@ -85,11 +85,11 @@ pub(crate) enum Destination {
     #[default]
     Current,
     Pinned(ClusterRef),
-    /// Whichever responds at the URL that the caller has chosen.
+    /// Any cluster that responds at the URL that the caller has chosen.
     Any,
 }
 
-/// One request, without the controller that it goes to.
+/// One API request, independent of the controller that it is sent to.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Call {
     pub(crate) method: Method,
@@ -97,21 +97,20 @@ pub(crate) struct Call {
     pub(crate) path: Vec<String>,
     pub(crate) query: Vec<(&'static str, String)>,
     pub(crate) body: Option<Bytes>,
-    /// By default JSON.
+    /// The body's content type; JSON by default.
     pub(crate) content_type: Option<&'static str>,
     pub(crate) last_event_id: Option<String>,
     pub(crate) accept: Option<&'static str>,
-    /// Whether the request changes anything.
     pub(crate) changes_state: bool,
-    /// Whether it may be sent again after an attempt that may have taken effect.
+    /// Whether the request may be retried after an attempt that may have taken effect.
     pub(crate) is_repeatable: bool,
-    /// Whether `Overloaded` means that a drone is briefly away.
+    /// Whether to retry on `Overloaded`, which for this call means that a drone is briefly disconnected.
     pub(crate) retries_overloaded: bool,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) claim: Option<String>,
-    /// Whether to mark the lock that it acquires.
+    /// Whether to mark the acquired lock as managed.
     pub(crate) is_managed: bool,
-    /// The call's field in a batch, if its first attempt may share a request.
+    /// The call's field name in a batch, if its first attempt may be batched.
     pub(crate) batch_verb: Option<&'static str>,
     pub(crate) destination: Destination,
     /// Whether a new connection may take as long as the attempt. A busy runtime needs seconds for a handshake.
@@ -120,14 +119,12 @@ pub(crate) struct Call {
     pub(crate) request_id: Option<String>,
     /// Timeout of an attempt without a wait. It covers the whole response, or the headers of a stream.
     pub(crate) attempt_ms: u64,
-    /// Whether to return the body as a stream.
     pub(crate) stream: bool,
 }
 
-/// A successful answer.
+/// A successful response.
 #[derive(Debug)]
 pub(crate) struct Reply {
-    /// The controller that gave it.
     pub(crate) url: String,
     pub(crate) body: Body,
     pub(crate) cluster: ClusterRef,
@@ -140,7 +137,7 @@ pub(crate) enum Body {
 }
 
 impl Reply {
-    /// Reads the body as JSON; an empty one as `null`.
+    /// Parses the body as JSON, treating an empty body as `null`.
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, ClientError> {
         self.decode(|body| serde_json::from_slice(body))
     }
@@ -163,7 +160,6 @@ impl Reply {
 /// An attempt that was made in a batch, and the URL of its controller.
 pub(crate) type SharedAttempt = (String, Attempt);
 
-/// The result of one attempt.
 #[derive(Debug)]
 pub(crate) enum Attempt {
     Answered(Reply),
@@ -172,8 +168,8 @@ pub(crate) enum Attempt {
     OtherCluster(String),
     Lost(String),
     Garbled(String),
-    /// Something else has responded with this status at a URL that has served the cluster, as a load balancer does while
-    /// it has no controller.
+    /// A non-controller, such as a load balancer without healthy targets, responded with this status at a URL
+    /// that has served the cluster before.
     NotOurs(u16, String),
 }
 
@@ -185,7 +181,7 @@ impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
-            // Another cluster cannot tell what became of an earlier attempt.
+            // Treat this as indefinite, since another cluster cannot know the outcome of an earlier attempt.
             Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
@@ -204,14 +200,15 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // A renewal retries after any error, and a round must see that a gateway refuses its route.
+            // Report these as `BadResponse`, so that a renewal round can detect a gateway that refuses its
+            // route.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
         }
     }
 
-    /// The status with which a controller or a gateway has refused the request.
+    /// Returns the HTTP status if a controller or a gateway refused the request.
     pub(crate) fn status(&self) -> Option<u16> {
         match self {
             Self::Refused(_, status, _) | Self::NotOurs(status, _) => Some(*status),
@@ -233,25 +230,24 @@ impl Attempt {
     }
 }
 
-/// A random `Idempotency-Key` of 128 bits.
 pub(crate) fn random_idempotency_key() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// The part of a client that its clones share.
+/// The connections and controller state that a client's clones share.
 #[derive(Debug)]
 pub(crate) struct Transport {
     connections: Connections,
     members: Members,
     token_file: Option<TokenFile>,
-    /// One call at a time probes a controller. The others wait for what it finds.
+    /// A lock per controller URL, so that only one call probes it at a time and the others reuse the result.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Counts the responses to all probes, whether or not they pass.
     probe_responses: AtomicU64,
-    /// Each withdrawal that runs in the background holds a receiver.
+    /// Tracks background withdrawals: each holds a receiver until it finishes.
     pub(crate) withdrawals: watch::Sender<()>,
     pub(crate) batches: BatchQueues<SharedAttempt>,
-    /// Until when no call shares a request, on `CLOCK_BOOTTIME`.
+    /// The time until which batching is disabled, on `CLOCK_BOOTTIME`.
     pub(crate) alone_until_ms: AtomicU64,
 }
 
@@ -300,8 +296,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// One round of a call that may wait. It retries for the usual deadline, counted from the start of the wait, or for as long
-    /// again while the wait lasts.
+    /// Runs one round of a call that may wait. Retries last until the usual deadline from the start of the
+    /// wait, or for up to another such period while the wait lasts.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -340,11 +336,11 @@ impl Transport {
         let plan =
             Plan::new(&RequestOptions { deadline_ms, ..options.clone() }, call.changes_state, started_ms);
         let call = Call { wait, ..call.clone() };
-        // Boxed, so that the future of a shared call stays small.
+        // Box the retry loop, so that the future of a batched call stays small.
         Box::pin(self.retry(&call, plan, retries, shared.map(|shared| (shared, needed)), attempts)).await
     }
 
-    /// Makes attempts by the plain route. `shared` is a failed attempt in a batch, with the patience at its start.
+    /// Sends `call` unbatched, with retries. `shared` is a failed batched attempt, with its initial patience.
     async fn retry(
         &self,
         call: &Call,
@@ -359,7 +355,8 @@ impl Transport {
         let Some(mut url) = url.or_else(|| self.first_url()) else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
-        // Each controller's last failure: a dead one must not hide that the others' certificates are wrong.
+        // Keep each controller's last failure, so that a dead one does not hide the others' certificate
+        // errors.
         let mut causes = BTreeMap::new();
         loop {
             let (attempt, needed) = match shared.take() {
@@ -413,7 +410,7 @@ impl Transport {
         }
     }
 
-    /// Makes one attempt, and gives it up if the controller is unhealthy while another is healthy.
+    /// Makes one attempt, and abandons it if the controller is unhealthy while another is healthy.
     pub(crate) async fn attempt_while_healthy(
         &self,
         call: &Call,
@@ -435,35 +432,34 @@ impl Transport {
         self.attempt(&call, url, self.connections.patience()).await.0.into_result(&call, url)
     }
 
-    /// Sends `call` once, to `url`. Later requests choose their controller by what it has shown.
+    /// Sends `call` once to `url`, and records the result for the choice of later controllers.
     pub(crate) async fn once_recorded(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
         let (attempt, leader) = self.attempt(call, url, self.connections.patience()).await;
         self.record(url, &attempt, leader.as_deref());
         attempt.into_result(call, url)
     }
 
-    /// See [`holdfast_members::MemberList::next_in_turn`].
     pub(crate) fn next_in_turn(&self, asked: &mut Vec<String>) -> String {
         self.members.list().next_in_turn(asked, self.now_ms())
     }
 
-    /// Has the controller at `url` asked last for a while, or until it responds.
+    /// Moves the controller at `url` to the end of the order for a while, or until it responds.
     pub(crate) fn avoid(&self, url: &str) {
         self.members.list().failed(url, self.now_ms());
     }
 
-    /// As [`Self::until_other_is_better`], between the chunks of a stream. Those have no headers that would
-    /// show a change of the members.
+    /// Like [`Self::until_other_is_better`], for streams. Also polls for membership changes, since a stream's
+    /// chunks have no headers that would show them.
     pub(crate) async fn until_replaced(&self, url: &str) {
         self.members.keep_fresh(self.connections.current(), url);
         self.until_other_is_better(url).await;
     }
 
-    /// Resolves when the controller at `url` is frozen or cut off and another is not, which is then asked first. Without a better
-    /// one a request stays where it is: the whole cluster may be slow, or have no majority.
+    /// Resolves when the controller at `url` is frozen or partitioned and another is healthy, which is then
+    /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // A request that waits has no response yet, so only a probe shows which cluster it is waiting in.
+        // Probe for the cluster's id if it is uncertain, since a waiting request has no response to show it.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {
@@ -479,7 +475,7 @@ impl Transport {
             {
                 return self.members.list().replace(url, better, self.now_ms());
             }
-            // If no controller has responded at all, the link may be too slow for this limit.
+            // If no controller responded at all, the link may be slow, so double the probe timeout.
             if has_failed && self.probe_responses.load(Ordering::Relaxed) == responses_before {
                 limit = (limit * 2).min(Patience::MAX.connect_timeout());
             } else {
@@ -509,7 +505,7 @@ impl Transport {
                     Some(response) if response.headers().contains_key(LEADER_HEADER) => {
                         self.members.list().found_cluster();
                         self.members.observe(http, url, &response);
-                        // Only a response that was read leaves its connection in the pool.
+                        // Drain the body, so that the connection returns to the pool.
                         let _ = read_bounded(response).await;
                     }
                     _ => sleep(PROBE_POLL).await,
@@ -535,7 +531,7 @@ impl Transport {
         }
     }
 
-    /// Makes one exchange, and a second one if the first had an outdated access token.
+    /// Sends one request, and repeats it once if the access token was refused and the token file has changed.
     async fn attempt(&self, call: &Call, url: &str, patience: Patience) -> (Attempt, Option<String>) {
         let mut sent = self.token_file.as_ref().and_then(|_| self.members.list().token(url).cloned());
         loop {
@@ -551,7 +547,8 @@ impl Transport {
         }
     }
 
-    /// Reads the token file again. If that fails, as while the file is being replaced, the token stays.
+    /// Rereads the token file. If that fails, for example while the file is being replaced, the old token
+    /// stays.
     async fn reload_token(&self) -> Result<(), FieldError> {
         if let Some(file) = &self.token_file
             && let Ok(Some(read)) = timeout(PROBE_EVERY, file.read_again()).await
@@ -564,7 +561,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Returns the end of an attempt for `cluster` that another cluster has responded to.
+    /// Returns the failed attempt to report if `response` comes from a cluster other than `cluster`.
     fn check_cluster(
         &self,
         call: &Call,
@@ -598,7 +595,7 @@ impl Transport {
         Some(Attempt::Refused(error, MISDIRECTED_STATUS, None))
     }
 
-    /// Whether a response lacks the cluster's id at a URL where earlier ones had it. Another cluster's id was ruled out.
+    /// Returns whether `response` lacks a cluster id although earlier responses from `url` had one.
     fn is_not_ours(&self, call: &Call, url: &str, response: &Response) -> bool {
         if matches!(call.destination, Destination::Any) {
             return false;
@@ -661,7 +658,7 @@ impl Transport {
         (ended.unwrap_or_else(|_| Attempt::timed_out(limit)), leader)
     }
 
-    /// Lets later calls go to the members that the controller at `from` has listed, each with its token.
+    /// Lets the members listed by the controller at `from` inherit its access token for later calls.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
         self.members.list().follow(from, &member_urls(info));
     }
@@ -707,7 +704,7 @@ async fn read(response: Response, stream: bool, is_not_ours: bool) -> Result<Bod
     if is_success && stream {
         return Ok(Body::Stream(response));
     }
-    // Only in seconds. The form with a date would need synchronised clocks.
+    // Accept `Retry-After` only in seconds. The date form would need synchronised clocks.
     let retry_after_s = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.trim().parse().ok());
     let has_length = response.content_length().is_some();
     let body = read_bounded(response).await?;
@@ -721,16 +718,16 @@ async fn read(response: Response, stream: bool, is_not_ours: bool) -> Result<Bod
     Err(if is_cut { Attempt::Lost(refused.detail()) } else { refused })
 }
 
-/// Classifies a response that is no success of a controller.
+/// Classifies any response other than a controller's success.
 pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_not_ours: bool) -> Attempt {
     let lost = matches!(status, 429 | 502..=504);
     let detail = || format!("status {status}: {:?}", excerpt(body));
     match serde_json::from_slice::<ApiError>(body) {
-        // A controller that is not serving yet names no cluster. Its refusal is retried anyway.
+        // Accept a retryable refusal without a cluster id, which a controller that is still starting sends.
         Ok(error) if !is_not_ours || lost => {
             Attempt::Refused(error, status, retry_after_s.map(|seconds| seconds.saturating_mul(1_000)))
         }
-        // A proxy in between has lost the controller.
+        // A gateway in between has lost its connection to the controller.
         _ if lost => Attempt::Lost(detail()),
         _ if is_not_ours => Attempt::NotOurs(status, detail()),
         _ => Attempt::Garbled(detail()),
@@ -756,7 +753,7 @@ fn header(response: &Response, name: &str) -> Option<String> {
     response.headers().get(name)?.to_str().ok().map(str::to_owned)
 }
 
-/// An error of serde quotes a wrong string in full.
+/// Formats and truncates `error`, since serde quotes an unexpected string in full.
 pub(crate) fn error_excerpt(error: &dyn std::error::Error) -> String {
     excerpt(error.to_string().as_bytes())
 }
@@ -765,7 +762,7 @@ fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body.get(..EXCERPT_BYTES_MAX).unwrap_or(body)).into_owned()
 }
 
-/// The innermost cause, such as "connection refused". The outer ones only repeat the URL.
+/// Returns the innermost cause, such as "connection refused". The outer errors only repeat the URL.
 pub(crate) fn with_causes(error: &reqwest::Error) -> String {
     if let Some(problem) = holdfast_tls::explain(error) {
         return problem;

@@ -1,8 +1,8 @@
-//! What a watch of keys is about.
+//! The parameters of a key watch.
 
 use holdfast_api::watch::KeyPosition;
 
-/// Which events of keys to watch. The default is all that happen from now on.
+/// Selects the key events to watch. The default is all events from now on.
 ///
 /// To miss nothing, list the keys and watch from the index of the listing:
 ///
@@ -36,15 +36,15 @@ use holdfast_api::watch::KeyPosition;
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeyWatch {
-    /// Only this namespace; `Some("")` is the default namespace.
+    /// Watches only this namespace; `Some("")` is the default namespace.
     pub namespace: Option<String>,
-    /// Only names that begin with this.
+    /// Watches only names with this prefix.
     pub prefix: Option<String>,
-    /// Only what follows this position: the `id` of an event, or [`KeyPosition::end_of`] the `index` of a listing. Without it,
-    /// the watch begins at the call: see [`Client::watch_keys`](crate::Client::watch_keys).
+    /// Starts after this position: the `id` of an event, or [`KeyPosition::end_of`] the `index` of a listing.
+    /// By default the watch starts at the call: see [`Client::watch_keys`](crate::Client::watch_keys).
     pub from: Option<KeyPosition>,
-    /// Show renewals too. They are not kept: those that happen while the watch reconnects, or faster than they are read, are
-    /// missing.
+    /// Whether to include renewals. They are not retained, so they are lost while the watch reconnects or
+    /// lags.
     pub renewals: bool,
 }
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-/// How long a release is awaited at least, before it continues in the background.
+/// The minimum time to wait for a release before leaving it to the background.
 const RELEASE_WAIT_MIN: Duration = Duration::from_millis(WITHDRAW_MS);
 
-/// Why [`Client::hold`] has no result of its work.
+/// Why [`Client::hold`] did not return the result of its work.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HoldError {
@@ -31,9 +31,9 @@ pub enum HoldError {
     Lost {
         /// The name of the key.
         key: String,
-        /// See [`Lease::lost`].
+        /// The reason for the loss, as returned by [`Lease::lost`].
         why: Lost,
-        /// See [`Lease::was_stopped`].
+        /// Whether the key was stopped, as returned by [`Lease::was_stopped`].
         was_stopped: bool,
     },
     /// The thread that enforces the hard deadline could not be started, so the work has not begun.
@@ -57,8 +57,8 @@ impl Client {
     /// standard error. See [`Self::with_end_process`]. Tasks and threads that `work` has spawned are not dropped with it,
     /// so keep tasks in a `JoinSet`, and run blocking code by `block_in_place` instead of `spawn_blocking`.
     ///
-    /// The key is also released after a loss, and if this future is dropped ([`Self::finish_withdrawals`]). A release
-    /// that fails is no error: it is retried in the background, as by [`Lease::release`].
+    /// The key is also released after a loss, and if this future is dropped ([`Self::finish_withdrawals`]). A
+    /// failed release is not an error: it is retried in the background, as by [`Lease::release`].
     ///
     /// ```
     /// use holdfast_client::Client;
@@ -89,7 +89,8 @@ impl Client {
         let lease = &*unreleased.0.insert(Lease::acquire(self, request).await?);
         let armed = self.ends_process.then(|| watchdog::arm(&request.name, lease.states()));
         let armed = armed.transpose().map_err(HoldError::NoWatchdog)?;
-        // A new renewal task waits in this worker's LIFO slot, where work that blocks would starve it.
+        // Yield so that a new renewal task leaves this worker's LIFO slot, where blocking work would starve
+        // it.
         tokio::task::yield_now().await;
         let result = until_lost(lease, work).await;
         drop(armed);
@@ -104,7 +105,7 @@ impl Client {
 /// Runs `work` until it ends or the lease is lost. Either way `work` has been dropped when this returns.
 async fn until_lost<T>(lease: &Lease, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T, Lost> {
     let mut work = pin!(work(lease));
-    // After a suspension of the machine, the timer of `lost` is late and only the clock shows the loss.
+    // Check the clock before each poll: after the machine was suspended, the timer of `lost` fires late.
     let while_held =
         poll_fn(
             |context| if lease.is_held() { work.as_mut().poll(context).map(Some) } else { Poll::Ready(None) },

@@ -11,11 +11,10 @@ use std::time::Duration;
 use std::{io, process, thread};
 use tokio::sync::watch;
 
-/// Longest time between two checks of the leases, in milliseconds.
 const CHECK_EVERY_MS: u64 = 100;
-/// A loss that is first seen later than this after its soft deadline shows that the process has slept.
+/// If a loss is first seen this long after its soft deadline, the process must have been suspended.
 const SLEPT_MS_MIN: u64 = 3 * CHECK_EVERY_MS;
-/// How long the last line may block on standard error.
+/// How long the final message may block on standard error.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 const EXIT_STATUS: i32 = 1;
 
@@ -23,7 +22,7 @@ static BLOCKS: Mutex<OpenBlocks> = Mutex::new(OpenBlocks { pid: 0, next_id: 0, b
 static BLOCK_OPENED: Condvar = Condvar::new();
 
 struct OpenBlocks {
-    /// The process that the thread runs in, or 0. A forked child has no such thread.
+    /// The id of the process that started the watchdog thread, or 0. A forked child must start its own.
     pid: u32,
     next_id: u64,
     by_id: BTreeMap<u64, OpenBlock>,
@@ -32,7 +31,7 @@ struct OpenBlocks {
 struct OpenBlock {
     key: String,
     state: watch::Receiver<LeaseState>,
-    /// When the process ends, once the lease is lost.
+    /// When to end the process; set once the lease is lost.
     end_at_ms: Option<u64>,
 }
 
@@ -45,7 +44,7 @@ impl Drop for ArmedWatchdog {
     }
 }
 
-/// Fails if the thread cannot be started.
+/// Registers a lease with the watchdog. Fails if the watchdog's thread cannot be started.
 pub(super) fn arm(key: &str, state: watch::Receiver<LeaseState>) -> io::Result<ArmedWatchdog> {
     let pid = process::id();
     let mut blocks = BLOCKS.lock();
@@ -67,7 +66,7 @@ fn run() {
         if blocks.by_id.is_empty() {
             BLOCK_OPENED.wait(&mut blocks);
         }
-        // Read before the states: a lease that is not renewed by then stays lost.
+        // Read the clock before the lease states: a lease not renewed by `now_ms` stays lost.
         let now_ms = boot_ms();
         let mut sleep_ms = CHECK_EVERY_MS;
         for block in blocks.by_id.values_mut() {
@@ -92,7 +91,7 @@ fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
         {
             Some(deadlines.hard_at_ms)
         }
-        // The work could not be told in time, so its grace period begins now.
+        // The work could not be notified in time, so its grace period begins now.
         LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines) => {
             Some(now_ms.saturating_add(deadlines.hard_at_ms.saturating_sub(deadlines.soft_at_ms)))
         }
@@ -100,7 +99,7 @@ fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
 }
 
 fn end_process(key: &str) -> ! {
-    // A full pipe would block the write for ever, so a second thread exits regardless.
+    // A full pipe would block the write forever, so a second thread exits after a timeout.
     let backstop = thread::Builder::new().spawn(|| {
         thread::sleep(WRITE_TIMEOUT);
         exit_now()
@@ -115,7 +114,7 @@ fn end_process(key: &str) -> ! {
     exit_now()
 }
 
-/// Exit handlers could block, and PID 1 ignores a signal that it sends to itself.
+/// Exits with `_exit`, since exit handlers could block and PID 1 ignores signals that it sends to itself.
 fn exit_now() -> ! {
     // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(EXIT_STATUS) }

@@ -37,9 +37,9 @@ pub(crate) async fn sleep_until(at_ms: u64) {
 ///
 /// A program that uses a lease directly must stop its own work. [`Client::hold`] does that for you.
 ///
-/// No other program gets the key before the lease is lost and its deadline is over, unless this program is stopped or its machine
-/// is asleep: then it cannot notice the deadline. So hand [`Self::token`] to whatever the work writes to, and let that refuse
-/// tokens smaller than the largest it has seen.
+/// No other program gets the key before the lease is lost and its deadline has passed. A program that is
+/// paused, or whose machine is suspended, cannot notice the deadline. So pass [`Self::token`] to the storage
+/// that the work writes to, and make it reject tokens smaller than the largest it has seen.
 ///
 /// ```
 /// use holdfast_client::types::AcquireLock;
@@ -85,7 +85,7 @@ impl Lease {
         Ok(Self::start(client, held, request.ttl_ms, Deadlines::new(asked_ms, &lease)))
     }
 
-    /// Renews a lock that this program already holds, as after [`Client::begin_files_import`], from now on.
+    /// Starts renewing a lock that this program already holds, as after [`Client::begin_files_import`].
     pub async fn adopt(client: &Client, held: HeldLock) -> Result<Self, ClientError> {
         let asked_ms = boot_ms();
         let client = client.pinned_to(client.cluster());
@@ -101,34 +101,36 @@ impl Lease {
         Self { client, held, state, was_stopped, member }
     }
 
-    /// A client of the cluster that has granted this lease. Unlike others, it does not move to a restore of that cluster.
+    /// Returns a client pinned to the cluster that granted this lease. It does not move to a restored
+    /// cluster.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// The fencing token: larger than that of every earlier holder of the key.
+    /// Returns the fencing token, which is larger than that of every earlier holder of the key.
     pub fn token(&self) -> u64 {
         self.held.token
     }
 
-    /// Whether the key is still held. Once it is not, it never is again.
+    /// Returns whether the key is still held. Once false, it stays false.
     pub fn is_held(&self) -> bool {
         matches!(*self.state.borrow(), LeaseState::Held(deadlines) if boot_ms() < deadlines.soft_at_ms)
     }
 
-    /// Whether it was lost to [`Client::stop_key`] or `holdfast keys stop`. That moves the soft deadline to the moment
-    /// when the lease learns of it, so [`Self::lost`] returns [`Lost::Deadline`].
+    /// Returns whether the lease was stopped by [`Client::stop_key`] or `holdfast keys stop`. A stop moves
+    /// the soft deadline to the moment when the lease learns of it, so [`Self::lost`] returns
+    /// [`Lost::Deadline`].
     pub fn was_stopped(&self) -> bool {
         self.was_stopped.load(Ordering::Relaxed)
     }
 
-    /// The state of the lease, which changes with each renewal and when the lease is lost: for a program that has another
-    /// process watch its deadlines.
+    /// Subscribes to the lease's state, which changes with each renewal and when the lease is lost. Use it to
+    /// pass the deadlines to a supervising process.
     pub fn states(&self) -> watch::Receiver<LeaseState> {
         self.state.clone()
     }
 
-    /// How long until no work that relies on the key may run. It grows with each renewal.
+    /// Returns the time by which all work that relies on the key must have ended. It grows with each renewal.
     pub fn left(&self) -> Duration {
         match *self.state.borrow() {
             LeaseState::Held(deadlines) | LeaseState::Lost(Lost::Deadline, deadlines) => {
@@ -147,7 +149,7 @@ impl Lease {
                 LeaseState::Held(deadlines) => deadlines,
             };
             tokio::select! {
-                // It fails only if the renewal has ended, and then the deadline stands.
+                // `changed` fails only if the renewal task has ended, and then the deadline still applies.
                 Ok(()) = state.changed() => {}
                 () = sleep_until(deadlines.soft_at_ms) => {
                     if *state.borrow() == LeaseState::Held(deadlines) {

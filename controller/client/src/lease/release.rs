@@ -28,7 +28,8 @@ impl Drop for PendingRelease {
             && let Ok(runtime) = Handle::try_current()
         {
             self.client.background.releases.is_failing.store(true, Ordering::Relaxed);
-            // The caller's deadline may be too short to try every controller.
+            // Retry with the default options, since the caller's deadline may be too short to try every
+            // controller.
             let request_id = self.client.options().request_id.clone();
             let client = self.client.with_options(RequestOptions { request_id, ..RequestOptions::default() });
             let held = self.held.clone();
@@ -58,7 +59,7 @@ async fn retry(client: &Client, held: &ReleaseLock) {
         let head = queue.lock().await;
         let _slot = slots.acquire().await;
         let _head = is_failing.load(Ordering::Relaxed).then_some(head);
-        // Boxed, so that the releases that wait in the queue stay small.
+        // Box the request, so that the futures of releases waiting in the queue stay small.
         let has_failed = !is_settled(&Box::pin(client.release_lock_with(held)).await);
         is_failing.store(has_failed, Ordering::Relaxed);
         if !has_failed {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-/// Most single renewals of one round that are in flight or wait for a slot.
+/// Maximum number of single-lock renewals per round that are in flight or wait for a slot.
 const SINGLES_MAX: usize = 16;
 
 /// The fields of a [`Call`] that differ between the attempts of a renewal.
@@ -37,7 +37,7 @@ pub(super) struct Renewer {
     namespace: String,
     /// Bounds the requests, and so the connections, of all rounds with this ttl.
     slots: Arc<Semaphore>,
-    /// Only this task locks it, so a program that borrows the state of a lease cannot deadlock on it.
+    /// The round's schedule. Only this task locks it, so borrowing a lease's state cannot cause a deadlock.
     schedule: Mutex<RenewalSchedule>,
 }
 
@@ -45,7 +45,7 @@ impl Renewer {
     pub(super) fn new(client: &Client, namespace: String, window_ms: u64, slots: Arc<Semaphore>) -> Self {
         Self {
             client: client.with_options(RequestOptions { idempotency_key: None, ..client.options().clone() }),
-            // A forked child draws the same random numbers as its parent.
+            // Append the pid, since a forked child draws the same random numbers as its parent.
             round: format!("{}-{}", random_idempotency_key(), std::process::id()),
             namespace,
             slots,
@@ -69,7 +69,7 @@ impl Renewer {
                 due_ms.into_iter().chain(schedule.next_expiry_ms()).min()
             };
             tokio::select! {
-                // Changes come first, so that no request names a lease that was dropped.
+                // Apply changes first, so that no request names a lease that was dropped.
                 biased;
                 change = changes.recv() => match change {
                     Some(RoundChange::Add { id, name, sender }) => {
@@ -84,10 +84,10 @@ impl Renewer {
         }
     }
 
-    /// Asks one controller after the other, until one responds or the locks are gone. An overdue attempt
-    /// stays in flight next to the following ones, since the whole cluster may be slow.
+    /// Tries the controllers in turn until one responds or the locks are gone. An overdue attempt stays in
+    /// flight alongside later ones, since the whole cluster may be slow.
     async fn renew(&self, renewal: Renewal, urgent_ms: u64) -> Renewal {
-        // One more connection is better than a lost lock.
+        // Once the renewal is urgent, proceed without a slot: an extra connection is better than a lost lock.
         let _slot = tokio::select! {
             biased;
             slot = self.slots.acquire() => slot.ok(),
@@ -97,12 +97,12 @@ impl Renewer {
         let mut in_flight = FuturesUnordered::new();
         let mut asked = Vec::new();
         let mut is_first = true;
-        // The controllers at which a patient attempt is in flight.
+        // The controllers at which an attempt with a long connect timeout is in flight.
         let mut awaited = Vec::new();
         while let Some(left_ms) = time_left() {
             let url = self.client.transport.next_in_turn(&mut asked);
-            // The first attempt can use the connection that the client has. Only few wait as long as the lease
-            // allows, so that they do not pile up in an outage.
+            // The first attempt can reuse a pooled connection. Allow only one patient attempt per controller,
+            // so that long attempts do not pile up in an outage.
             let connects_patiently = !take(&mut is_first) && !awaited.contains(&url);
             let is_long = connects_patiently || in_flight.is_empty();
             let attempt_ms = if is_long { left_ms } else { self.client.options().attempt_ms };
@@ -119,7 +119,8 @@ impl Renewer {
                 break;
             }
             awaited.retain(|url| patient_at.as_ref() != Some(url));
-            // The other attempts go on during the pause: a busy program has only few turns for them.
+            // Keep polling the other attempts during the pause, since a busy runtime rarely schedules this
+            // task.
             let succeeded = async {
                 while let Some((ended, patient_at)) = in_flight.next().await {
                     if ended.is_ok() {
@@ -204,7 +205,7 @@ impl Renewer {
         }
     }
 
-    /// Returns the outcomes by token.
+    /// Sends one round renewal, and returns each lock's outcome by token.
     async fn send_round(
         &self,
         request: &RenewLocks,

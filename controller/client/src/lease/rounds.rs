@@ -1,4 +1,4 @@
-//! Assigns each lease of a client to a round, in which it stays for life.
+//! Assigns each lease of a client to a renewal round, in which it stays until it is dropped.
 
 use super::renewer::Renewer;
 use crate::background::{LeaseClass, LockRounds, RoundChange, RoundsOfClass, RunningRound};
@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// Most renewals in flight for the locks of one ttl, apart from those that have become urgent.
+/// Maximum renewals in flight for the locks of one ttl, not counting urgent ones.
 const SLOTS: usize = 6;
-/// The room that a lock takes at least, so that one budget bounds both the bytes and the locks of a request.
-/// It leaves 4 KiB for the request's other fields.
+/// The minimum bytes charged per lock, so that one budget limits both the size and the lock count of a
+/// request. It leaves 4 KiB for the request's other fields.
 const LOCK_BYTES_MIN: usize = (BODY_BYTES_MAX - 4096) / ROUND_LOCKS_MAX;
-/// The JSON of a lock without its name.
+/// The size of a lock's JSON without its name.
 const LOCK_FRAME_BYTES: usize = r#"{"name":"","token":18446744073709551615},"#.len();
-/// Most rounds in which a new lock looks for room. The next lock continues where it stopped.
+/// Maximum number of rounds searched for room for a new lock. The next search continues from there.
 const SEARCHED_ROUNDS_MAX: usize = 8;
 
 impl RunningRound {
@@ -38,7 +38,8 @@ pub(super) struct RoundMember {
 }
 
 impl RoundMember {
-    /// Ends the renewals. The round lives until the result is dropped, so that a program's next leases find it running.
+    /// Stops renewing the lease. The round stays alive until the result is dropped, so new leases can reuse
+    /// it.
     pub(super) fn leave(self) -> mpsc::UnboundedSender<RoundChange> {
         self.changes.clone()
     }
@@ -46,12 +47,12 @@ impl RoundMember {
 
 impl Drop for RoundMember {
     fn drop(&mut self) {
-        // It fails only if the runtime has shut down.
+        // `send` fails only if the runtime has shut down.
         let _ = self.changes.send(RoundChange::Remove(self.id));
     }
 }
 
-/// Has a lock renewed from now on.
+/// Adds a lock to a round, which renews it from now on.
 pub(super) fn join(
     client: &Client,
     held: &HeldLock,
@@ -92,7 +93,7 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     rounds.push_front(RunningRound { changes: changes.downgrade(), room: Arc::clone(&room) });
     let member = RoundMember { id, changes, _room: Arc::clone(&room).try_acquire_many_owned(bytes).ok() };
     let renewer = Renewer::new(client, held.namespace.clone(), class.window_ms, Arc::clone(&of_class.slots));
-    // A runtime that is shutting down drops the task within `spawn`, and that takes this mutex.
+    // Unlock first: a runtime that is shutting down drops the task within `spawn`, which takes this mutex.
     drop(classes);
     let listed = ListedRound { client: client.clone(), class, namespace: held.namespace.clone(), room };
     tokio::spawn(async move {
@@ -102,7 +103,7 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     member
 }
 
-/// The room that a lock takes in a request, in bytes. A name has no control characters.
+/// Returns the bytes charged for a lock in a request. A name has no control characters to escape.
 fn room_for(name: &str) -> u32 {
     let bytes = LOCK_FRAME_BYTES + name.len() + name.matches(['"', '\\']).count();
     u32::try_from(bytes.max(LOCK_BYTES_MIN)).unwrap_or(u32::MAX)

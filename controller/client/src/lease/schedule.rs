@@ -1,5 +1,5 @@
-//! The locks of one round: which request is due, and what a response means for each lock. No IO and no clock
-//! in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
+//! The renewal schedule of one round: decides which request is due, and applies responses to its locks. It
+//! uses no IO or clock. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::lease_state::{Deadlines, LeaseId, LeaseSender, LeaseState, Lost};
 use crate::policy::renewal_pause_ms;
@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 /// How long the locks are renewed singly after their round was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// How long a new lock that is already due waits for the others of its round, at most.
+/// The longest delay of a new lock that is already due, so that it can share a renewal with others.
 const JOIN_DELAY_MS_MAX: u64 = 1_000;
 
 /// The locks that one request renews.
@@ -19,7 +19,7 @@ pub(super) enum Renewal {
     Single(LeaseId),
 }
 
-/// What a response says about one lock.
+/// The result of a renewal for one lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LockOutcome {
     Renewed(Deadlines),
@@ -42,7 +42,7 @@ pub(super) struct RenewalSchedule {
     /// The time from when a renewal is due until the soft deadline, which is the same for all locks.
     window_ms: u64,
     locks: BTreeMap<LeaseId, ScheduledLock>,
-    /// A lock is missing here while its single renewal is in flight.
+    /// The locks by due time, except any whose single renewal is in flight.
     by_due: BTreeSet<(u64, LeaseId)>,
     by_soft_deadline: BTreeSet<(u64, LeaseId)>,
     is_round_in_flight: bool,
@@ -57,7 +57,7 @@ impl RenewalSchedule {
     pub(super) fn add(&mut self, id: LeaseId, name: String, sender: LeaseSender, now_ms: u64) {
         let LeaseState::Held(deadlines) = *sender.state.borrow() else { return };
         let mut due_ms = deadlines.renew_at_ms;
-        // Otherwise each of many slow acquisitions would repeat the whole round.
+        // Delay an overdue new lock briefly, or each of many slow acquisitions would trigger a whole round.
         if !self.locks.is_empty() {
             let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
             due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
@@ -82,7 +82,7 @@ impl RenewalSchedule {
         Some(lock)
     }
 
-    /// Marks the locks as lost whose soft deadlines have passed.
+    /// Marks each lock whose soft deadline has passed as lost.
     pub(super) fn expire(&mut self, now_ms: u64) {
         while let Some(&(soft_at_ms, id)) = self.by_soft_deadline.first()
             && soft_at_ms <= now_ms
@@ -121,7 +121,7 @@ impl RenewalSchedule {
         self.singly_until_ms = now_ms + FALLBACK_MS;
     }
 
-    /// The locks that the next attempt at `renewal` names, in the order of their tokens.
+    /// Returns the locks to include in the next attempt at `renewal`, sorted by token.
     pub(super) fn named(&self, renewal: Renewal) -> (Vec<LeaseId>, Vec<NamedLock>) {
         let locks = match renewal {
             Renewal::Round => self.locks.range(..),
@@ -130,8 +130,8 @@ impl RenewalSchedule {
         locks.map(|(id, lock)| (*id, NamedLock { name: lock.name.clone(), token: id.token })).unzip()
     }
 
-    /// The time by which the attempts at `renewal` are paced, or `None` if its locks are gone. A round goes
-    /// by its latest deadline, so that a prevented lock does not cut the others' attempts short.
+    /// Returns the time left for `renewal`, or `None` if its locks are gone. A round uses its latest soft
+    /// deadline, so that one prevented lock does not cut the others' attempts short.
     pub(super) fn left_ms(&self, renewal: Renewal, now_ms: u64) -> Option<u64> {
         let soft_at_ms = match renewal {
             Renewal::Round => self.by_soft_deadline.last()?.0,
@@ -144,8 +144,8 @@ impl RenewalSchedule {
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
-        // The clock is read under the lock that readers take, so a lease that one of them saw as lost stays
-        // lost, for the same cause.
+        // Read the clock while holding the channel's lock, so that a lease that a reader saw as lost stays
+        // lost.
         lock.sender.state.send_if_modified(|state| {
             let now_ms = now_ms();
             let before = *state;
@@ -169,7 +169,8 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // The renewal may be allowed again in time. Only a lone lock can ask often at little cost.
+            // Retry, since renewal may be allowed again in time. Retry less often if that renews other locks
+            // too.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {
