@@ -13,7 +13,8 @@ use time::OffsetDateTime;
 pub struct CaAccount(Account);
 
 impl CaAccount {
-    /// Agrees to the CA's terms of service. Also returns the credentials for [`Self::open`].
+    /// Creates an account, accepting the CA's terms of service. Also returns the credentials for
+    /// [`Self::open`].
     pub async fn create(
         transport: &CaTransport,
         directory: &str,
@@ -29,9 +30,9 @@ impl CaAccount {
         Ok((Self(account), SecretText::new(credentials)))
     }
 
-    /// Fetches the CA's directory.
+    /// Opens a stored account, which fetches the CA's directory.
     pub async fn open(transport: &CaTransport, credentials: &SecretText) -> Result<Self, AcmeError> {
-        // The parser's error could quote the key.
+        // Discard the parser's error, which could quote the account key.
         let credentials = serde_json::from_str(credentials.expose())
             .map_err(|_| AcmeError::Refused("the stored account cannot be read".to_owned()))?;
         let builder = Account::builder_with_http(Box::new(transport.clone()));
@@ -46,14 +47,14 @@ impl CaAccount {
         Ok(self.0.update_contacts(&[&format!("mailto:{email}")]).await?)
     }
 
-    /// Whether the CA refuses even a request about the account itself, as after its deactivation.
+    /// Returns whether the account is gone or deactivated, by trying to update its contact.
     pub async fn is_void(&self, email: &str) -> bool {
         matches!(self.set_contact(email).await, Err(AcmeError::Unauthorized(_) | AcmeError::AccountGone(_)))
     }
 
-    /// Makes the account's key worthless, with the validations that the CA remembers for it. Succeeds if it is void already.
+    /// Deactivates the account, which voids its key and the CA's cached validations. Idempotent.
     pub async fn deactivate(self) -> Result<(), AcmeError> {
-        // The library's own method ignores the CA's response.
+        // The library's `deactivate` ignores the CA's response, so verify with a second request.
         self.0.clone().deactivate().await?;
         match self.0.update_contacts(&[]).await.map_err(AcmeError::from) {
             Err(AcmeError::Unauthorized(_) | AcmeError::AccountGone(_)) => Ok(()),
@@ -76,7 +77,7 @@ impl CaAccount {
                 RenewalAdvice::within(ms(window.start)..ms(window.end), seed, retry_after)
             }
             Err(Error::Unsupported(_)) => RenewalAdvice::Unsupported,
-            // These come from the transport.
+            // `Error::Other` is a transport error.
             Err(Error::Other(_)) => RenewalAdvice::Unavailable,
             Err(_) => RenewalAdvice::Invalid,
         }
@@ -89,15 +90,14 @@ impl CaAccount {
             match self.0.new_order(&NewOrder::new(&names).replaces(id)).await {
                 Ok(order) => return Ok(CaOrder::new(name, order)),
                 Err(Error::Other(cause)) if cause.is::<AcmeError>() => return Err(Error::Other(cause).into()),
-                // CAs reject the field as `alreadyReplaced`, `conflict`, `malformed` or `unauthorized`, or
-                // ignore it. None of that may prevent a renewal.
+                // Retry without `replaces` after any rejection, since CAs use different error types for it.
                 Err(error) => tracing::debug!(name, %error, "ordering without `replaces`"),
             }
         }
         Ok(CaOrder::new(name, self.0.new_order(&NewOrder::new(&names)).await?))
     }
 
-    /// Returns `None` if the CA has forgotten the order, or if it is another account's.
+    /// Reopens the order at `url`. Returns `None` if the CA has forgotten it, or it is another account's.
     pub async fn resume(&self, name: &str, url: &str) -> Result<Option<CaOrder>, AcmeError> {
         match self.0.order(url.to_owned()).await.map_err(AcmeError::from) {
             Ok(order) => Ok(Some(CaOrder::new(name, order))),

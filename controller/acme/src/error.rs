@@ -4,10 +4,10 @@ use instant_acme::{Error, Problem};
 use std::time::Duration;
 
 const PROBLEM_PREFIX: &str = "urn:ietf:params:acme:error:";
-/// Most characters that are quoted of a problem's type, and of its details.
+/// Maximum characters to quote from an ACME problem's type, and from its details.
 const QUOTED_CHARS_MAX: usize = 1024;
 
-/// The texts are shown to operators. They may quote the CA, so bound them before storing them.
+/// An ACME failure. The text is shown to operators and may quote the CA, so truncate it before storing it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AcmeError {
     /// The name does not lead to the proxies. The CA has not been contacted.
@@ -22,7 +22,7 @@ pub enum AcmeError {
     /// The CA no longer accepts the account, so a new one is needed.
     #[error("{0}")]
     AccountGone(String),
-    /// The CA does not let the account do this. That is also its response to a deactivated account.
+    /// The account is not authorised for the request. A deactivated account also gets this error.
     #[error("{0}")]
     Unauthorized(String),
     /// The validation has failed, because the CA could not connect to the address that it chose.
@@ -37,7 +37,7 @@ fn kind_of(problem: &Problem) -> &str {
     problem.r#type.as_deref().unwrap_or("error").trim_start_matches(PROBLEM_PREFIX)
 }
 
-/// The CA's own words.
+/// Formats an ACME problem document, quoting the CA.
 pub(crate) fn describe(problem: &Problem) -> String {
     let nested = problem.subproblems.iter().filter_map(|nested| nested.detail.as_deref());
     let details: Vec<_> = problem.detail.as_deref().into_iter().chain(nested).collect();
@@ -65,7 +65,8 @@ impl From<Error> for AcmeError {
                 match kind_of(&problem) {
                     "accountDoesNotExist" => Self::AccountGone(reason),
                     "unauthorized" => Self::Unauthorized(reason),
-                    // The last two mean that a request of the lease's previous holder arrived first.
+                    // `orderNotReady` and `conflict` mean that a request of the lease's previous holder
+                    // arrived first.
                     "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
                         Self::Deferred { reason, retry_after: None }
                     }
@@ -80,7 +81,7 @@ impl From<Error> for AcmeError {
                 Ok(from_transport) => *from_transport,
                 Err(other) => Self::Refused(format!("the CA's response is invalid: {other}")),
             },
-            // A firewall's error page looks like this.
+            // Treat invalid JSON as unreachable, since it is typically a firewall's error page.
             Error::Json(error) => Self::Unreachable(format!(
                 "the CA's response is not ACME ({error}); check the URL of --acme-directory"
             )),

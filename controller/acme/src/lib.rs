@@ -1,6 +1,6 @@
 //! Orders certificates from an ACME CA (RFC 8555), and plans their renewal (RFC 9773).
 //!
-//! This crate is an unpublished part of the controller. It stores nothing and retries no order.
+//! This crate stores nothing and retries no order.
 //!
 //! ```text
 //!   Precheck::run ─▶ CaAccount::place ─▶ the caller stores URL and key ─┬─▶ CaOrder::complete

@@ -1,4 +1,4 @@
-//! Takes an order for one name from whatever state it is in to its certificate.
+//! Drives an ACME order for one name from any state to its certificate.
 
 use crate::error::{AcmeError, describe};
 use holdfast_tls::Bundle;
@@ -9,17 +9,17 @@ use instant_acme::{
 use rcgen::{CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256};
 use std::time::Duration;
 
-/// An order that takes longer is resumed by a later attempt.
+/// Polls an order for up to a minute. A slower order is resumed by a later attempt.
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(60));
 
-/// What the proxies must serve before the CA validates a name.
+/// The challenge response that the proxies must serve before the CA validates a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChallengeResponse {
     Http { token: String, body: String },
     Dns { txt_value: String },
 }
 
-/// A P-256 key for a certificate, in PEM.
+/// Generates a P-256 key for a certificate, in PEM.
 pub fn new_key() -> Result<SecretText, AcmeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
         .map_err(|error| AcmeError::Refused(format!("cannot make a key: {error}")))?;
@@ -44,7 +44,8 @@ impl CaOrder {
         if self.name.starts_with("*.") { ChallengeType::Dns01 } else { ChallengeType::Http01 }
     }
 
-    /// Returns `None` if no validation is pending, as when the CA reuses a recent one.
+    /// Returns the response to serve, or `None` if no validation is pending, as when the CA reuses a recent
+    /// one.
     pub async fn challenge(&mut self) -> Result<Option<ChallengeResponse>, AcmeError> {
         if self.order.state().status != OrderStatus::Pending {
             return Ok(None);
@@ -65,7 +66,7 @@ impl CaOrder {
         }))
     }
 
-    /// Has the name validated, finalises the order with `key`, and fetches the certificate.
+    /// Requests validation of the name, finalises the order with `key`, and fetches the certificate.
     pub async fn complete(&mut self, key: &SecretText) -> Result<Bundle, AcmeError> {
         let chain = match self.advance(key).await {
             Ok(chain) => chain,
@@ -87,7 +88,8 @@ impl CaOrder {
 
     async fn advance(&mut self, key: &SecretText) -> Result<String, AcmeError> {
         if self.order.state().status == OrderStatus::Pending {
-            // The request fails if an earlier attempt's validation has ended meanwhile.
+            // Ignore an error if the order has moved on, as when an earlier attempt's validation has just
+            // ended.
             if let Err(error) = self.request_validation().await
                 && self.order.refresh().await?.status == OrderStatus::Pending
             {
@@ -121,7 +123,7 @@ impl CaOrder {
         Ok(())
     }
 
-    /// The reason for a failed validation is in the challenge, and not always in the order.
+    /// Fetches the reason for a failed validation from the challenge, since the order may lack it.
     async fn validation_error(&mut self) -> Option<AcmeError> {
         let mut authorizations = self.order.authorizations();
         let authorization = authorizations.next().await?.ok()?;
@@ -135,7 +137,7 @@ impl CaOrder {
 
 fn signing_request(name: &str, key: &SecretText) -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::new([name.to_owned()])?;
-    // The default subject is not a host name, and a host name can be too long for a common name.
+    // Leave the subject empty: the default is not a host name, and ours may be too long for a common name.
     params.distinguished_name = DistinguishedName::new();
     Ok(params.serialize_request(&KeyPair::from_pem(key.expose())?)?.der().to_vec())
 }

@@ -24,7 +24,8 @@ pub enum RenewalAdvice {
 }
 
 impl RenewalAdvice {
-    /// `seed` is random but fixed for a certificate. A new draw at every poll would favour early times.
+    /// Picks a time in `window_ms`. `seed` is fixed per certificate, since redrawing would favour early
+    /// times.
     pub(crate) fn within(window_ms: Range<u64>, seed: u64, retry_after: Duration) -> Self {
         if window_ms.is_empty() {
             return Self::Invalid;
@@ -36,16 +37,16 @@ impl RenewalAdvice {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RenewalPlan {
     pub renew_at_ms: u64,
-    /// The next poll, or the renewal if that comes first.
+    /// When to next poll the CA for advice, or the renewal time if that comes first.
     pub check_at_ms: u64,
 }
 
 impl RenewalPlan {
-    /// The plan for a certificate that has just been issued.
+    /// Plans the renewal of a newly issued certificate.
     pub fn first(validity_ms: Range<u64>, advice: &RenewalAdvice, now_ms: u64) -> Self {
         let third_left_ms = with_fraction_left(&validity_ms, 3);
         let plan = Self::revised(validity_ms.clone(), third_left_ms, advice, now_ms);
-        // A CA that wants every new certificate replaced must not use up the week's five in a moment.
+        // Never renew a new certificate at once, or bad advice could use up the weekly limit of five orders.
         if plan.renew_at_ms <= now_ms {
             let half_left_ms = validity_ms.end.checked_sub(now_ms).map_or(HOUR_MS, |left_ms| left_ms / 2);
             let at_ms = now_ms + half_left_ms.min(HOUR_MS);
@@ -54,11 +55,11 @@ impl RenewalPlan {
         plan
     }
 
-    /// Without usable advice, the renewal stays at `planned_ms`.
+    /// Updates the plan from `advice`. Without usable advice, the renewal stays at `planned_ms`.
     pub fn revised(validity_ms: Range<u64>, planned_ms: u64, advice: &RenewalAdvice, now_ms: u64) -> Self {
         let (renew_at_ms, poll_in_ms) = match advice {
             RenewalAdvice::Renew { at_ms, retry_after } => (
-                // A wrong window must not let the certificate expire.
+                // Renew with a tenth of the lifetime left at the latest, in case the CA's window is wrong.
                 with_fraction_left(&validity_ms, 10).min(*at_ms),
                 retry_after.as_secs().saturating_mul(1000).clamp(POLL_MS_MIN, POLL_MS_MAX),
             ),

@@ -1,5 +1,4 @@
-//! The HTTP client under `instant-acme`. It adds what that library leaves out: timeouts, a bound on
-//! responses, and the `Retry-After` of an error.
+//! The HTTP client for `instant-acme`. It adds timeouts, a response size limit, and `Retry-After` for errors.
 
 use crate::error::{AcmeError, describe};
 use bytes::Bytes;
@@ -18,15 +17,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 256 * 1024;
 /// The longest period of a rate limit at Let's Encrypt.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// RFC 8555, 6.1, wants both the program and its library named.
+/// The `User-Agent`. RFC 8555, 6.1, requires naming both the program and its ACME library.
 const AGENT: &str = concat!("holdfast/", env!("CARGO_PKG_VERSION"), " instant-acme");
 
-/// Connections to CAs. Clones share them.
 #[derive(Debug, Clone)]
 pub struct CaTransport(reqwest::Client);
 
 impl CaTransport {
-    /// Trusts the CAs that the system trusts.
     pub fn new() -> Result<Self, AcmeError> {
         let failed = |error: String| AcmeError::Unreachable(format!("cannot set up HTTPS: {error}"));
         let tls = ClientTls::new(None, None).map_err(|error| failed(error.to_string()))?;
@@ -58,11 +55,12 @@ impl CaTransport {
             };
             return Err(AcmeError::Deferred { reason, retry_after });
         }
-        // Without a problem document, a forgotten order would look like an outage and be resumed forever.
+        // Treat a plain 404 as permanent, or a forgotten order would look like an outage and be resumed
+        // forever.
         if parts.status == StatusCode::NOT_FOUND && head.method == Method::POST && !body.starts_with(b"{") {
             return Err(AcmeError::Refused(format!("the CA does not know {}", head.uri)));
         }
-        // The library would panic on a huge value.
+        // Pass on the clamped `Retry-After`, since the library would panic on a huge value.
         if let Some(delay) = retry_after {
             parts.headers.insert(RETRY_AFTER, delay.as_secs().into());
         }
@@ -93,7 +91,7 @@ pub(crate) async fn read_body(
     Ok(Limited::new(body, bytes_max).collect().await?.to_bytes())
 }
 
-/// The library panics if the URL of the directory, or its `newNonce`, does not parse.
+/// Validates a directory or `newNonce` URL, since the library panics if one does not parse.
 pub(crate) fn check_url(url: &str) -> Result<(), AcmeError> {
     let invalid = |error| AcmeError::Refused(format!("the CA's URL {url:?} is invalid: {error}"));
     url.parse::<Uri>().map(drop).map_err(invalid)

@@ -15,13 +15,13 @@ use std::time::{Duration, SystemTime};
 
 /// The file with the [`SharedSettings`].
 pub const SETTINGS_FILE: &str = "cluster.json";
-/// Holds the whole new content while the other files are replaced. It overrides them as long as it exists.
+/// A write-ahead file with the whole new content. It overrides the other files while they are replaced.
 pub const PENDING_FILE: &str = "pending.json";
-/// Only an operator replaces a CA, so it must outlast its cluster.
+/// A CA's lifetime. It must outlast the cluster, since only an operator replaces a CA.
 const CA_LIFETIME: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// What a certificate is for.
+/// The use of a certificate. Each use has its own CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     Api,
@@ -32,7 +32,7 @@ pub enum Purpose {
 impl Purpose {
     pub const ALL: [Self; 3] = [Self::Api, Self::Peer, Self::Proxy];
 
-    /// The hosts that a certificate for `address` must cover, with a sample for each wildcard.
+    /// Returns the hosts that a certificate for `address` must cover, with a sample for each wildcard.
     pub fn hosts(self, address: &str, domains: &[String]) -> Vec<String> {
         self.names(address, domains).iter().map(|name| name.replace('*', "any")).collect()
     }
@@ -53,13 +53,13 @@ impl Purpose {
         }
     }
 
-    /// Names of the files with its CA's certificate and key.
+    /// Returns the file names of this purpose's CA certificate and key.
     pub fn ca_files(self) -> [String; 2] {
         ["ca", "ca-key"].map(|part| format!("{}-{part}.pem", self.as_str()))
     }
 }
 
-/// The content of the directory. Its errors are sentences for an operator, and show no secret.
+/// The content of an authority directory. Its methods' errors are for operators, and show no secret.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct AuthorityDir {
     pub settings: SharedSettings,
@@ -76,7 +76,7 @@ impl AuthorityDir {
         Ok(Self { settings, cas: ClusterCas { api, peer, proxy } })
     }
 
-    /// May wait for a disk.
+    /// Reads the settings and CAs from `dir`. Blocks on disk IO.
     pub fn read(dir: &Path) -> Result<Self, String> {
         // The settings are written last and read first, so their version is never newer than the CAs.
         let settings = Self::read_settings(dir)?;
@@ -85,12 +85,12 @@ impl AuthorityDir {
         Ok(Self::pending(dir).unwrap_or(Self { settings, cas }))
     }
 
-    /// May wait for a disk.
+    /// Reads only the shared settings from `dir`. Blocks on disk IO.
     pub fn read_settings(dir: &Path) -> Result<SharedSettings, String> {
         Self::pending(dir).map_or_else(|| read_json(&dir.join(SETTINGS_FILE)), |pending| Ok(pending.settings))
     }
 
-    /// The content that is being written, or whose writer was interrupted.
+    /// Returns the content of an unfinished or interrupted write, if there is one.
     pub fn pending(dir: &Path) -> Option<Self> {
         read_json(&dir.join(PENDING_FILE)).ok()
     }
@@ -100,7 +100,7 @@ impl AuthorityDir {
         try_signing(&self.cas.proxy, &self.settings.domains())
     }
 
-    /// What a machine with these roles gets of it.
+    /// Returns the settings and CAs that a machine with `roles` may receive.
     pub fn share(self, roles: &BTreeSet<MachineRole>) -> Joined {
         let Self { mut settings, cas } = self;
         settings.restrict_to(roles);
@@ -112,8 +112,8 @@ impl AuthorityDir {
         }
     }
 
-    /// Names and contents of its files, without [`PENDING_FILE`]. [`SETTINGS_FILE`] comes last, so that it
-    /// marks a complete directory.
+    /// Returns the name and content of each file to write, except [`PENDING_FILE`]. [`SETTINGS_FILE`] comes
+    /// last, so that it marks a complete directory.
     pub fn files(&self) -> Vec<(String, String)> {
         let of_ca = |purpose: Purpose| {
             let CaFiles { certificate, key } = self.ca(purpose).clone();
@@ -139,8 +139,8 @@ impl AuthorityDir {
         }
     }
 
-    /// Signs a key of the machine at `address`, and reads only the CA that this needs. Returns the certificate and that of its CA,
-    /// which joiners look for, in PEM. May wait for a disk.
+    /// Issues a certificate for `key` to the machine at `address`. Returns it in PEM, followed by the CA's
+    /// certificate, which joiners look for. Blocks on disk IO.
     pub fn sign(dir: &Path, purpose: Purpose, address: &str, key: &PublicKey) -> Result<String, String> {
         let settings = Self::read_settings(dir)?;
         let lifetime = Duration::from_millis(settings.certificate_lifetime_ms).min(CA_LIFETIME);
@@ -148,7 +148,7 @@ impl AuthorityDir {
     }
 }
 
-/// Only the proxies' CA is restricted to the `domains`.
+/// Creates a CA for `purpose`. Only the proxies' CA is restricted to `domains`.
 pub(crate) fn create_ca(purpose: Purpose, domains: &[String]) -> Result<CaFiles, String> {
     let domains =
         if purpose == Purpose::Proxy { domains.iter().map(String::as_str).collect() } else { Vec::new() };
@@ -157,13 +157,13 @@ pub(crate) fn create_ca(purpose: Purpose, domains: &[String]) -> Result<CaFiles,
     Ok(CaFiles { certificate: own.certificate, key: own.key })
 }
 
-/// Whether this CA of proxies can sign for the `domains`.
+/// Checks that the proxy CA `ca` can sign for `domains`.
 pub(crate) fn try_signing(ca: &CaFiles, domains: &[String]) -> Result<(), String> {
     let (key, _) = PublicKey::generate().map_err(|error| format!("making a key failed: {error}"))?;
     sign_with(ca, Purpose::Proxy, "", domains, &key, CA_LIFETIME).map(drop)
 }
 
-/// Returns only a chain that clients accept.
+/// Signs `key` with `ca`, and verifies that clients would accept the resulting chain.
 fn sign_with(
     ca: &CaFiles,
     purpose: Purpose,
@@ -192,7 +192,7 @@ fn sign_with(
     Ok(signed + &signer.certificate)
 }
 
-/// The first certificate with its key. That is not the first key while the two files are being replaced.
+/// Returns the first certificate with its matching key, which may not be first while the files are replaced.
 pub(crate) fn signer(ca: &CaFiles) -> Option<CaFiles> {
     let certificate = pem::sections(&ca.certificate, pem::CERTIFICATE).into_iter().next()?;
     let key = pem::sections(&ca.key, pem::KEY).into_iter().find(|key| is_key_of(key, &certificate))?;
@@ -205,12 +205,12 @@ fn read_file(path: &Path) -> Result<String, String> {
 }
 
 fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T, String> {
-    // The parser's own message may quote a credential.
+    // Report only the line number, since the parser's message may quote a credential.
     serde_json::from_str(&read_file(path)?)
         .map_err(|error| format!("{} is not valid at line {}", path.display(), error.line()))
 }
 
-/// A wrong key would sign certificates that no one accepts, and spread to the controllers that join.
+/// Reads a CA and checks that its key matches, since a wrong key would spread to joining controllers.
 fn read_ca(dir: &Path, purpose: Purpose) -> Result<CaFiles, String> {
     if let Some(pending) = AuthorityDir::pending(dir) {
         return Ok(pending.ca(purpose).clone());

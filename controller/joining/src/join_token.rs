@@ -9,20 +9,20 @@ const PREFIX: &str = "hfjoin1.";
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 const PEM_LINE_BYTES: usize = 48;
-/// Most addresses in a token. `holdfast join` connects to all of them at once.
+/// Maximum number of addresses in a token. `holdfast join` connects to all of them at once.
 const ADDRESSES_MAX: usize = 64;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// `HOST:PORT` of the controllers' APIs.
     pub addresses: Vec<String>,
-    /// SHA-256 of the certificate of their CA.
+    /// SHA-256 of the certificate of the controllers' API CA.
     fingerprint: [u8; 32],
     secret: [u8; 32],
 }
 
 impl JoinToken {
-    /// Makes one with a new secret. `None` if `ca` is not a certificate in PEM.
+    /// Creates a token with a new secret. Returns `None` if `ca` is not a certificate in PEM.
     pub fn new(addresses: Vec<String>, ca: &str) -> Option<Self> {
         let body: String = ca.split_once(BEGIN)?.1.split_once(END)?.0.split_whitespace().collect();
         let fingerprint = Sha256::digest(BASE64.decode(body.as_bytes()).ok()?).into();
@@ -50,18 +50,18 @@ impl JoinToken {
         Some(Self { addresses, fingerprint: fingerprint.try_into().ok()?, secret: secret.try_into().ok()? })
     }
 
-    /// The whole token, with its secret.
+    /// Formats the whole token, including its secret.
     pub fn reveal(&self) -> String {
         let addresses = BASE64URL_NOPAD.encode(self.addresses.join(",").as_bytes());
         format!("{PREFIX}{addresses}.{}.{}", BASE64URL_NOPAD.encode(&self.fingerprint), self.secret())
     }
 
-    /// What is sent as `Authorization: Bearer`.
+    /// Returns the secret to send as `Authorization: Bearer`.
     pub fn secret(&self) -> String {
         BASE64URL_NOPAD.encode(&self.secret)
     }
 
-    /// The cluster's CA in PEM, if it is among these certificates in DER.
+    /// Finds the certificate in the DER `chain` that matches the token's fingerprint, and returns it in PEM.
     pub fn find_ca(&self, chain: &[Vec<u8>]) -> Option<String> {
         let der = chain.iter().find(|der| <[u8; 32]>::from(Sha256::digest(der)) == self.fingerprint)?;
         let lines: String = der.chunks(PEM_LINE_BYTES).map(|line| BASE64.encode(line) + "\n").collect();

@@ -1,6 +1,4 @@
-//! What a machine that joins and the controller that admits it must agree on.
-//!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! The join protocol's tokens, CAs and shared settings, used by both a joining machine and the controller.
 //!
 //! ```text
 //!   joiner                                                      controller
@@ -12,9 +10,8 @@
 //!     │◀─ settings; for a controller also the CAs ─────────────────│   from --authority-dir, never from the log
 //! ```
 //!
-//! From then on the machine reports to every controller, and learns from the responses whether one has a
-//! newer version of those settings and CAs, which it then fetches. A change is made in one controller's
-//! directory, and spreads in this way.
+//! After joining, the machine reports to every controller, and fetches the settings and CAs from any that has
+//! a newer version. This is how a change made in one controller's directory spreads.
 
 mod authority_dir;
 mod join_token;
@@ -29,28 +26,28 @@ use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
 use holdfast_types::machine::ProgramToken;
 use sha2::{Digest, Sha256};
 
-/// 256 random bits in hexadecimal.
+/// Returns 256 random bits in hexadecimal.
 pub fn random_hex() -> String {
     HEXLOWER.encode(&rand::random::<[u8; 32]>())
 }
 
-/// The token with which a machine renews its certificate and leaves.
+/// Derives the token with which a machine renews its certificate and leaves.
 pub fn machine_token(seed: &str) -> String {
     derived(seed, "machine")
 }
 
-/// The secret of one of a machine's access tokens.
+/// Derives the secret of one of a machine's access tokens.
 pub fn program_token(seed: &str, kind: ProgramToken) -> String {
     derived(seed, kind.as_str())
 }
 
-/// The key under which the cluster's state has a token.
+/// Returns the digest under which the cluster's state stores a token.
 pub fn token_digest(secret: &str) -> String {
     HEXLOWER.encode(&Sha256::digest(secret))
 }
 
-/// Tokens are derived so that a repeated join yields the same ones, and hashed so that a joiner cannot choose one, such as a
-/// revoked token whose key URLs it wants to revive. No token reveals the seed or another token.
+/// Derives a token from `seed`, so that a retried join yields the same tokens. Hashing keeps a joiner from
+/// choosing a token, such as a revoked one, and no token reveals the seed or another token.
 fn derived(seed: &str, purpose: &str) -> String {
     format!("hf-{}", BASE64URL_NOPAD.encode(&Sha256::digest(format!("holdfast/{purpose}/{seed}"))))
 }

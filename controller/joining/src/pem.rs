@@ -5,7 +5,7 @@ use ::pem::{EncodeConfig, LineEnding, encode_config, parse_many};
 pub const CERTIFICATE: &str = "CERTIFICATE";
 pub(crate) const KEY: &str = "PRIVATE KEY";
 
-/// The sections with this label, in their order, each with a final newline. A damaged text has none.
+/// Returns the PEM sections with `label`, in order and each with a final newline. Empty if `text` is damaged.
 pub fn sections(text: &str, label: &str) -> Vec<String> {
     let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
     let all = parse_many(text).unwrap_or_default();

@@ -9,9 +9,9 @@
 //!   announce  new          new     A, B             B
 //! ```
 //!
-//! Machines that are one step apart accept each other. So the caller takes the next step only when all have
-//! applied the last, and a cluster can stay at any step for as long as a machine is away. The step follows
-//! from the files, so any controller can continue.
+//! Machines that are one step apart accept each other. The caller therefore takes the next step only when all
+//! have applied the last, and a cluster can stay at any step while a machine is down. The current step is
+//! derived from the files, so any controller can continue.
 
 use crate::authority_dir::{AuthorityDir, Purpose, create_ca, signer, try_signing};
 use crate::pem::{CERTIFICATE, KEY, sections};
@@ -26,12 +26,13 @@ pub enum RotationStep {
 }
 
 impl AuthorityDir {
-    /// Whether an earlier rotation of all CAs has not been finished.
+    /// Returns whether a rotation of all CAs is in progress.
     pub fn is_rotating(&self) -> bool {
         sections(&self.cas.api.certificate, CERTIFICATE).len() > 1
     }
 
-    /// The next step of a rotation of all CAs. After [`RotationStep::Retire`], a new rotation would begin.
+    /// Performs the next step of rotating all CAs. A call after [`RotationStep::Retire`] starts a new
+    /// rotation.
     pub fn rotate_cas(mut self) -> Result<(RotationStep, Self), String> {
         let domains = self.settings.domains();
         let step = step_of(&self.cas.api);
@@ -46,7 +47,7 @@ impl AuthorityDir {
         Ok((step, self))
     }
 
-    /// The next step towards new URLs under `domain`; `None` once that is done.
+    /// Performs the next step of moving new URLs to `domain`. Returns `None` once the move is complete.
     pub fn move_to(mut self, domain: &str) -> Result<Option<(RotationStep, Self)>, String> {
         if self.is_rotating() {
             return Err(
@@ -64,7 +65,7 @@ impl AuthorityDir {
             RotationStep::Retire => RotationStep::Retire,
             _ if is_served && self.settings.domain == domain => return Ok(None),
             _ if is_served => RotationStep::Announce,
-            // A CA that was prepared for another domain is replaced.
+            // Switch only to a next CA that can sign for these domains. Any other is replaced.
             RotationStep::Switch if next_of(ca).is_some_and(|next| try_signing(&next, &domains).is_ok()) => {
                 RotationStep::Switch
             }
@@ -80,7 +81,7 @@ impl AuthorityDir {
     }
 }
 
-/// The step that is due for a CA.
+/// Returns the next rotation step for `ca`.
 fn step_of(ca: &CaFiles) -> RotationStep {
     match (sections(&ca.certificate, CERTIFICATE).len(), next_of(ca)) {
         (_, Some(_)) => RotationStep::Switch,
@@ -89,7 +90,7 @@ fn step_of(ca: &CaFiles) -> RotationStep {
     }
 }
 
-/// The CA that is trusted already, and will sign next.
+/// Returns the CA that is already trusted and will sign next, if any.
 fn next_of(ca: &CaFiles) -> Option<CaFiles> {
     let certificate = sections(&ca.certificate, CERTIFICATE).into_iter().nth(1)?;
     signer(&CaFiles { certificate, key: sections(&ca.key, KEY).into_iter().nth(1)? })

@@ -28,12 +28,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_BYTES_MAX: usize = 1024;
 const PROBES_MAX: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The pause before each poll for a challenge's response. The first also gives time to those proxies that
-/// this machine cannot reach.
+/// The pause before each poll for a challenge response. The first also gives unreachable proxies time.
 const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a name must lead.
+/// Checks that a name's DNS records point at the cluster's proxies.
 #[derive(Debug)]
 pub struct Precheck {
     /// The host of the cluster's name, at which DNS records should point.
@@ -42,23 +41,23 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
-    /// The number of proxies, if this is the first order of the cluster's name. Only that order waits for
-    /// missing machines: a dead one must not stop renewals or new hosts.
+    /// The number of proxies, if this is the first order for the cluster's name. Only that order waits for
+    /// missing machines, since a dead machine must not block renewals or new hosts.
     pub joined_during_setup: Option<usize>,
 }
 
-/// Whether a name that has a certificate still leads to the proxies alone.
+/// Whether a name that has a certificate still resolves only to the proxies.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DnsVerdict {
     Right,
     Wrong(String),
-    /// The fault may be this machine's, or that of the proxies, which is reported elsewhere.
+    /// The check was inconclusive, because of a fault of this machine or of the proxies.
     Unknown,
 }
 
 impl Precheck {
-    /// For a wildcard it checks the delegation of `_acme-challenge`, and otherwise port 80. Returns an address of the name at which
-    /// no proxy responds, although one does at another.
+    /// Checks the `_acme-challenge` delegation for a wildcard, and otherwise port 80. On success, returns any
+    /// address of `name` at which no proxy responds.
     pub async fn run(&self, name: &str) -> Result<Option<IpAddr>, AcmeError> {
         let resolver = fresh_resolver()
             .map_err(|error| AcmeError::Unreachable(format!("cannot use /etc/resolv.conf: {error}")))?;
@@ -69,7 +68,7 @@ impl Precheck {
         checked.map_err(AcmeError::Precheck)
     }
 
-    /// Checks the addresses of a name that is in use. For a wildcard, those are the addresses of any name that it covers.
+    /// Checks the DNS records of a name that is in use. For a wildcard, checks a sample name that it covers.
     pub async fn review(&self, name: &str) -> DnsVerdict {
         let Ok(resolver) = fresh_resolver() else { return DnsVerdict::Unknown };
         let covered = name.replacen('*', PROBE_TOKEN, 1);
@@ -81,8 +80,8 @@ impl Precheck {
         own.review(name, &self.probe_all(&covered, found, &own).await)
     }
 
-    /// Waits while a proxy at the cluster's name is seen to lack `response`. After a timeout the order goes
-    /// on, so that one stale proxy cannot stop it.
+    /// Waits until no reachable proxy lacks `response`. Gives up after a timeout, so that one stale proxy
+    /// cannot block the order.
     pub async fn await_response(&self, name: &str, response: &ChallengeResponse) {
         let Ok(resolver) = fresh_resolver() else { return };
         let proxies = addresses(&resolver, &self.host).await.unwrap_or_default();
@@ -143,7 +142,7 @@ impl Precheck {
         own: &OwnAddresses<'_>,
     ) -> BTreeMap<IpAddr, PortProbe> {
         let probes = found.into_iter().take(PROBES_MAX).map(|address| async move {
-            // A tenant's DNS record must not direct requests into the private network.
+            // Probe only public or own addresses, so a tenant's DNS record cannot target the private network.
             let may_probe = is_public(address) || own.contains(&address);
             (address, if may_probe { self.probe(address, name).await } else { PortProbe::Silent })
         });
@@ -162,7 +161,7 @@ impl Precheck {
     }
 }
 
-/// Whether a proxy responds, but not as the CA will expect.
+/// Returns whether `proxy` responds, but without the challenge `response` that the CA expects.
 async fn lacks(proxy: IpAddr, name: &str, response: &ChallengeResponse) -> bool {
     match response {
         ChallengeResponse::Http { token, body } => {
@@ -175,7 +174,7 @@ async fn lacks(proxy: IpAddr, name: &str, response: &ChallengeResponse) -> bool 
     }
 }
 
-/// The body is empty if it is too long or cut off. It may be a stranger's, so never show it.
+/// Fetches an HTTP-01 response, which is empty if too long or cut off. It is untrusted, so never show it.
 async fn fetch_challenge(address: IpAddr, name: &str, token: &str) -> reqwest::Result<String> {
     let client = holdfast_resolver::http::client(&ClientTls::without_cas(), PROBE_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())
@@ -189,7 +188,7 @@ async fn fetch_challenge(address: IpAddr, name: &str, token: &str) -> reqwest::R
     Ok(String::from_utf8_lossy(&body).trim().to_owned())
 }
 
-/// Queries a proxy directly, because a recursive resolver would cache a response that comes too early.
+/// Fetches the challenge TXT records from `proxy` itself, since a resolver would cache a premature response.
 async fn fetch_txt(proxy: IpAddr, domain: &str) -> Result<Vec<String>, NetError> {
     let config = ResolverConfig::from_name_servers(vec![NameServerConfig::udp_and_tcp(proxy)]);
     let mut builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
@@ -199,7 +198,7 @@ async fn fetch_txt(proxy: IpAddr, domain: &str) -> Result<Vec<String>, NetError>
     Ok(found.answers().iter().map(|answer| answer.data.to_string()).collect())
 }
 
-/// A new resolver has no cached responses, and sees changes of `/etc/resolv.conf`.
+/// Creates a resolver with an empty cache and the current `/etc/resolv.conf`.
 fn fresh_resolver() -> Result<TokioResolver, NetError> {
     let mut builder = TokioResolver::builder_tokio()?;
     builder.options_mut().timeout = LOOKUP_TIMEOUT;
@@ -208,7 +207,7 @@ fn fresh_resolver() -> Result<TokioResolver, NetError> {
 }
 
 async fn addresses(resolver: &TokioResolver, name: &str) -> Result<BTreeSet<IpAddr>, String> {
-    // The final dot turns the search domains off.
+    // The trailing dot disables the search domains.
     match resolver.lookup_ip(format!("{name}.")).await {
         Ok(found) => Ok(found.iter().collect()),
         Err(error) if error.is_no_records_found() => Ok(BTreeSet::new()),

@@ -18,7 +18,7 @@ pub(super) struct OwnAddresses<'a> {
     /// The host of the cluster's name.
     pub host: &'a str,
     pub of_host: BTreeSet<IpAddr>,
-    /// The interfaces of the proxies' machines.
+    /// The interface addresses of the proxies' machines.
     pub of_proxies: &'a BTreeSet<IpAddr>,
 }
 
@@ -34,18 +34,19 @@ impl OwnAddresses<'_> {
                 PortProbe::OurProxy => continue,
                 // This machine may lack IPv6, and a CA that gets no response there falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // One text for all results, so that a tenant learns nothing about another's server.
+                // Use one message for all probe results, so that a tenant learns nothing about another's
+                // server.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }
-                // One broken machine must not stop all orders.
+                // Accept if any proxy responds, so that one broken machine does not block all orders.
                 _ if is_served => continue,
                 PortProbe::OtherServer => "where another server than the proxy has port 80".to_owned(),
                 PortProbe::Refused if self.of_proxies.contains(address) => {
                     "where the proxy has not opened port 80".to_owned()
                 }
                 _ if self.of_proxies.is_empty() => "but no proxy is connected".to_owned(),
-                // Behind NAT without hairpinning, the public address works only from outside.
+                // Accept this: behind NAT without hairpinning, the public address works only from outside.
                 PortProbe::Refused | PortProbe::Silent => continue,
             };
             return Err(format!("{name} resolves to {address}, {problem}"));
@@ -53,11 +54,11 @@ impl OwnAddresses<'_> {
         Ok(())
     }
 
-    /// Stricter than [`Self::judge`]: the cluster's own name may still list a machine that has left.
+    /// Judges a name in use. Stricter than [`Self::judge`], to find records of machines that have left.
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();
-        // Behind NAT, a machine may be unable to reach its own public address.
+        // Trust `of_proxies` to be complete only if a proxy responded at one of them, which rules out NAT.
         let knows_all = served.any(|(address, _)| self.of_proxies.contains(address));
         let is_stale =
             |address: &IpAddr| !self.contains(address) || (knows_all && !self.of_proxies.contains(address));
@@ -66,7 +67,7 @@ impl OwnAddresses<'_> {
             false => probes.keys().copied().find(|address| !self.contains(address)),
         };
         match stale {
-            // Addresses of a CDN are foreign too, and pass no probe while no proxy responds.
+            // Without a connected proxy, a stale address cannot be told from a CDN's.
             Some(_) if self.of_proxies.is_empty() => DnsVerdict::Unknown,
             Some(address) if is_served => DnsVerdict::Wrong(format!(
                 "{name} also resolves to {address}, which is not a proxy of this cluster; remove that record"
@@ -80,12 +81,13 @@ impl OwnAddresses<'_> {
     }
 }
 
-/// What the DNS records of a name should point at, if `host` is the cluster's.
+/// Returns the target to recommend for the DNS records of `name`, given the cluster's `host`.
 pub(super) fn target_of<'a>(name: &str, host: &'a str) -> &'a str {
     if name == host || name.starts_with('*') { "the proxies" } else { host }
 }
 
-/// The addresses at which no proxy responds, if one does at another. Silence on IPv6 may be this machine's lack of it.
+/// Returns the addresses without a proxy, if any other has one. Ignores silent IPv6 addresses, since this
+/// machine may lack IPv6.
 pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Iterator<Item = IpAddr> {
     let is_served = probes.values().any(|probe| *probe == PortProbe::OurProxy);
     let is_dead = move |(address, probe): &(&IpAddr, &PortProbe)| match probe {
@@ -96,13 +98,13 @@ pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Itera
     probes.iter().filter(is_dead).map(|(address, _)| *address)
 }
 
-/// During setup, DNS often lists machines that have not joined yet, and the CA may pick one of those.
+/// Fails if DNS lists a machine that has not joined yet, since the CA might validate against it.
 pub(super) fn check_all_joined(
     name: &str,
     probes: &BTreeMap<IpAddr, PortProbe>,
     proxies: usize,
 ) -> Result<(), String> {
-    // A machine with both kinds of address must count once.
+    // Count only IPv4 addresses, so that a dual-stack machine counts once.
     let (served, others): (Vec<&IpAddr>, Vec<&IpAddr>) = probes
         .keys()
         .filter(|address| address.is_ipv4())

@@ -130,7 +130,8 @@ impl Lease {
         self.state.clone()
     }
 
-    /// Returns the time by which all work that relies on the key must have ended. It grows with each renewal.
+    /// Returns the time left until all work that relies on the key must have ended. It grows with each
+    /// renewal.
     pub fn left(&self) -> Duration {
         match *self.state.borrow() {
             LeaseState::Held(deadlines) | LeaseState::Lost(Lost::Deadline, deadlines) => {
