@@ -17,9 +17,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The variable that names the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
-/// The name of a proxy begins with this.
 const NAME_PREFIX: &str = "px";
 
 /// The signals that stop a proxy.
@@ -105,7 +103,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads it from the command line, the environment, and the settings file.
+    /// Reads the configuration from the command line, the environment, and the settings file.
     pub fn read(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
@@ -125,14 +123,14 @@ impl Config {
         Ok(config)
     }
 
-    /// The limits of a proxy with these flags that may have so many open files.
+    /// Returns the proxy's limits, given these flags and the process's `open_files` limit.
     pub fn limits(&self, open_files: u64) -> Limits {
         let limits = Limits::new(open_files);
         let hold = Duration::from_millis(self.hold_timeout_ms);
         Limits { hold, hold_navigation: limits.hold_navigation.min(hold), ..limits }
     }
 
-    /// The name of this proxy.
+    /// Returns `--name`, or else a random name.
     pub(crate) fn name(&self) -> String {
         self.name.clone().unwrap_or_else(|| format!("{NAME_PREFIX}-{:016x}", rand::random::<u64>()))
     }

@@ -1,7 +1,5 @@
 //! The Holdfast proxy: routes the URL that a connect returns to the backend behind it.
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
-//!
 //! ```text
 //!   client ── HTTP/1.1, HTTP/2, WebSocket
 //!     ▼
@@ -16,19 +14,18 @@
 //!   saves       holds the response to a write until the files are saved ◀──────────┘
 //! ```
 //!
-//! Each step is a folder. The folder `http` reads and rewrites the messages for all of them. `server` starts
-//! the tasks, and `proxy` holds the state that they share. `certificates` chooses the certificate of each
-//! handshake, and `challenges` responds to the CA on ports 80 and 53.
+//! Each step is a folder. `http` parses and rewrites messages for all of them. `server` starts the tasks, and
+//! `proxy` holds their shared state. `certificates` chooses the certificate of each handshake, and
+//! `challenges` responds to the CA on ports 80 and 53.
 //!
 //! Invariants:
 //!
 //! 1. A request reaches only the backend to which a controller has routed its token, and only under the host
 //!    of that backend's cluster, or of its key (see `dispatch::key_url`).
-//! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
-//! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never
-//!    held as a whole; connections, held requests and known routes have bounds, and one key cannot exhaust
-//!    them (see `routing::slots`).
-//! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
+//! 2. Only the proxy sets a backend's `x-verified-…` headers, whatever the client sends.
+//! 3. A misbehaving client or backend affects only its own request. Bodies are streamed; connections, waiting
+//!    requests and cached routes are bounded, and one key cannot exhaust them (see `routing::slots`).
+//! 4. Open connections survive the loss of any or all controllers.
 //! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files
 //!    that began after the byte arrived (see `saves`). Under `save: always` so does every other byte from the
 //!    backend. These connections are the exception to 4.
@@ -61,7 +58,7 @@ pub use limits::Limits;
 pub use program::run_program;
 pub use server::{Server, StartError};
 
-/// What reads the input of clients and backends, for the fuzzer in `tests/fuzz`. No interface for others.
+/// Entry points to the parsers of untrusted input, for the fuzzer in `tests/fuzz`. Not a public interface.
 #[doc(hidden)]
 pub mod fuzzed {
     use crate::challenges::dns;
@@ -71,7 +68,8 @@ pub mod fuzzed {
     use hyper::header::{HeaderMap, HeaderValue};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
-    /// Parses a head as before routing. Returns the token and the backend's target, unless it is refused.
+    /// Parses a request head as routing does. Returns the token and the backend's target, unless it is
+    /// refused.
     pub fn read_head(parts: &Parts) -> Option<(&str, PathAndQuery)> {
         std::hint::black_box((
             request::is_navigation(parts),
@@ -82,7 +80,7 @@ pub mod fuzzed {
         request::split_target(&parts.uri).ok()
     }
 
-    /// The same at a key's host. Returns the URL without the token, unless the request is refused.
+    /// Parses a request head for a key's host. Returns the URL without the token, unless it is refused.
     pub fn read_key_head(parts: &Parts, host: &str) -> Option<String> {
         key_url::Access::read(parts, host, true).ok().map(|access| access.clean_url())
     }

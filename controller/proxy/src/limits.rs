@@ -1,44 +1,42 @@
-//! How long the proxy waits, for what.
-
 use crate::workers;
 use std::time::Duration;
 
-/// See the fields. Tests shorten them.
+/// The proxy's connection limits and timeouts. Tests shorten them.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Most client connections. The same limit applies to waiting requests, and to forwarded ones.
+    /// Maximum number of client connections. It also limits waiting requests, and forwarded requests.
     pub connections: usize,
-    /// Open connections to backends that wait for the next request.
+    /// Maximum number of idle pooled connections to backends.
     pub idle_connections: usize,
-    /// How long a client may take for the head of a request, and leave a connection unused.
+    /// Timeout for a client to send a request head, which is also the idle timeout of its connection.
     pub head: Duration,
-    /// How long a client's body may stall, and a client's or backend's machine may acknowledge no packet.
+    /// How long a client's body may stall, and how long a client or backend may leave packets unacknowledged.
     pub client_silence: Duration,
     /// How long a request waits until its backend is ready.
     pub hold: Duration,
-    /// The same for a browser that goes to an address. It then gets a page that loads itself again.
+    /// How long a browser navigation waits for its backend, before it gets a page that reloads itself.
     pub hold_navigation: Duration,
-    /// How long a connection to a backend may take.
+    /// Timeout for connecting to a backend.
     pub connect: Duration,
     /// Timeout for a backend's response head, from the last part of the request. Browsers wait as long.
     pub response: Duration,
     /// How long requests and upgraded connections may continue when the proxy is stopped.
     pub stop: Duration,
-    /// How long a stopping proxy leaves an idle connection open, since a request may be on its way.
+    /// How long a stopping proxy leaves an idle connection open, since a request may be in transit.
     pub linger: Duration,
 }
 
-/// Open files that are not for connections.
+/// File descriptors reserved for uses other than connections.
 const OPEN_FILES_RESERVE: u64 = 256;
-/// Open files of a worker's runtime.
+/// File descriptors used by each worker's runtime.
 const OPEN_FILES_PER_WORKER: u64 = 4;
-/// Most connections of clients, however many files may be open.
+/// Cap on client connections, regardless of the open files limit.
 const CONNECTIONS_MAX: u64 = 100_000;
-/// Most waiting connections to backends, however many files may be open.
+/// Cap on idle backend connections, regardless of the open files limit.
 const IDLE_CONNECTIONS_MAX: u64 = 4_096;
 
 impl Limits {
-    /// The limits for this many open files. Each client connection needs a second one to its backend.
+    /// Derives the limits from `open_files`. Each client connection needs a second one to its backend.
     pub fn new(open_files: u64) -> Self {
         let reserve = OPEN_FILES_RESERVE + OPEN_FILES_PER_WORKER * workers::count() as u64;
         let files = open_files.saturating_sub(reserve);

@@ -1,4 +1,4 @@
-//! `holdfast-proxy`: the program of one proxy.
+//! The `holdfast-proxy` executable.
 
 use holdfast_api::Build;
 use std::process::ExitCode;

@@ -1,4 +1,4 @@
-//! What the proxy counts, as Prometheus reads it.
+//! The proxy's Prometheus metrics.
 
 use hyper::StatusCode;
 use prometheus_client::metrics::counter::Counter;
@@ -8,20 +8,17 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::time::Duration;
 
-/// Upper bounds of the buckets of response times, in seconds.
+/// Upper bounds of the latency histograms' buckets, in seconds.
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 10.0, 60.0];
-/// Statuses by their first digit.
 const CLASSES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
-/// Counts since the start.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     answers: Family<[(&'static str, &'static str); 1], Counter>,
-    /// Times until the head of the response.
+    /// The latency from a request's head to its response's head.
     times: Histogram,
-    /// Connections of clients that were closed at once because there were too many.
+    /// Client connections that were closed at once because of the connection limit.
     pub(crate) refused: Counter,
-    /// Upgraded connections.
     pub(crate) upgraded: Gauge,
     /// Requests that wait for a route.
     pub(crate) held: Gauge,
@@ -34,7 +31,7 @@ impl Default for Metrics {
     fn default() -> Self {
         let answers = Family::default();
         for class in CLASSES {
-            // A rate needs a first value to grow from.
+            // Create each counter at zero, since Prometheus needs a first sample to compute a rate.
             drop(answers.get_or_create(&[("status", class)]));
         }
         Self {
@@ -49,7 +46,7 @@ impl Default for Metrics {
     }
 }
 
-/// Counts one as long as it lives.
+/// A guard that increments a gauge until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Counted<'a>(&'a Gauge);
 
@@ -78,7 +75,6 @@ impl Metrics {
         self.save_waits.observe(time.as_secs_f64());
     }
 
-    /// Adds its metrics to those that the proxy measures at this moment.
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register("requests_held", "Requests that wait for a route", self.held.clone());
         let help = "Connections that were upgraded, to WebSockets for example";

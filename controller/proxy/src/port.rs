@@ -1,4 +1,4 @@
-//! Opens a listening socket, or continues with that of the previous process.
+//! Opens a listening socket, or reuses the one inherited from the previous process.
 
 use nix::libc::EAFNOSUPPORT;
 use socket2::{Domain, Socket, Type};
@@ -7,8 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Connections that may wait to be accepted, as when all clients of another proxy arrive at once. The kernel
-/// lowers it to `net.core.somaxconn`.
+/// The listen backlog, large enough for all clients of another proxy. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 65_535;
 /// How long systemd may take to close its copy of an inherited socket.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +33,7 @@ pub(crate) async fn open(address: SocketAddr, inherited: Option<TcpListener>) ->
     }
 }
 
-/// `[::]` means all addresses, also if the kernel has no IPv6.
+/// Replaces `[::]` with `0.0.0.0` if the kernel has no IPv6.
 fn supported(address: SocketAddr) -> SocketAddr {
     let lacks_ipv6 = || {
         Socket::new(Domain::IPV6, Type::STREAM, None)
@@ -50,7 +49,7 @@ fn supported(address: SocketAddr) -> SocketAddr {
 fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.ip() == Ipv6Addr::UNSPECIFIED {
-        // The default depends on `net.ipv6.bindv6only`.
+        // Accept IPv4 explicitly, since the default depends on `net.ipv6.bindv6only`.
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;

@@ -1,6 +1,6 @@
 //! Reads the command line, prepares the process and serves until a signal comes.
 //!
-//! Async functions are compiled where they are polled, so `main.rs` would compile much generic code again.
+//! This is not in `main.rs`, which would compile the library's async functions a second time.
 
 use crate::config::{Config, StopSignal};
 use crate::limits::Limits;
@@ -14,13 +14,13 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 const FAILED: u8 = 1;
-/// The limit of open files that a process has if nothing was set.
+/// The open files limit to assume if it cannot be read.
 const OPEN_FILES_DEFAULT: u64 = 1024;
 
 /// Runs `holdfast-proxy` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
-    // This comes first, so that wrong settings leave no port open that nobody serves.
-    // SAFETY: this is the only call, and a process runs the program once.
+    // Take the listener first, so that invalid settings do not leave an unserved port open. SAFETY: this is
+    // the only call, and a process runs the program once.
     let inherited = unsafe { holdfast_logging::take_stored_listener() }.unwrap_or_else(|error| {
         holdfast_logging::line(&format!("holdfast-proxy: cannot take the port over from systemd: {error}"));
         None
@@ -32,7 +32,7 @@ pub fn run_program() -> ExitCode {
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-proxy {}", Build::current());
     let limits = config.limits(raise_open_files());
-    // The server starts its own threads for connections.
+    // One runtime thread is enough, since the server starts its own threads for connections.
     let ran = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

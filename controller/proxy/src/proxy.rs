@@ -1,4 +1,4 @@
-//! What all connections share: the routes, for which requests are held, and the tunnels.
+//! The proxy's shared state, route lookups and tunnel tasks.
 
 use crate::backend::tunnel;
 use crate::certificates::Certificates;
@@ -34,12 +34,12 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What all connections of a proxy share.
+/// The state that all connections of a proxy share.
 pub(crate) struct Proxy {
     pub(crate) cluster: String,
     /// The cluster's other hosts, after a change of its domain.
     pub(crate) aliases: RwLock<Vec<String>>,
-    /// None if the proxy serves plain HTTP.
+    /// The TLS certificates; `None` if the proxy serves plain HTTP.
     pub(crate) certificates: Option<Arc<Certificates>>,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
@@ -49,15 +49,15 @@ pub(crate) struct Proxy {
     pub(crate) private_hosts: PrivateHosts,
     pub(crate) undelivered: Undelivered,
     pub(crate) slots: Arc<RequestSlots>,
-    /// Notified when a controller must be asked about a token.
+    /// Notified when a route lookup must be sent to the controller.
     pub(crate) questions: Notify,
     pub(crate) saves: Arc<Saves>,
     pub(crate) wind_down: WindDown,
-    /// Cancelled when the proxy takes no more connections.
+    /// Cancelled when the proxy stops accepting connections.
     pub(crate) stopping: CancellationToken,
     /// Cancelled when upgraded connections must end.
     pub(crate) ending: CancellationToken,
-    /// Open connections of clients, upgraded ones too.
+    /// Tracks the open client connections, including upgraded ones.
     pub(crate) connections: TaskTracker,
     pub(crate) workers: Workers,
     epoch: Instant,
@@ -94,18 +94,18 @@ impl Proxy {
         self.routes.lock()
     }
 
-    /// Milliseconds since the start.
+    /// Returns the milliseconds since the proxy started.
     pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Whether requests should come here.
+    /// Returns whether a load balancer should send requests to this proxy.
     pub(crate) fn is_ready(&self) -> bool {
         let has_certificates = self.certificates.as_ref().is_none_or(|it| it.is_loaded());
         has_certificates && self.routes().is_connected && !self.stopping.is_cancelled()
     }
 
-    /// What it says of itself.
+    /// Returns the proxy's current metrics and readiness.
     pub(crate) fn report(&self) -> Report {
         let (routes, awaited) = self.routes().counts();
         let is_connected = self.routes().is_connected;
@@ -122,7 +122,7 @@ impl Proxy {
         Report { metrics, is_ready: self.is_ready() }
     }
 
-    /// Where the token leads. Waits for it at most for `hold`.
+    /// Returns the route for `token`, waiting at most `hold` for it.
     pub(crate) async fn route(&self, token: &str, hold: Duration) -> Result<Arc<Route>, Own> {
         match self.look_up(token, hold).await? {
             Found::Route(route) => Ok(route),
@@ -130,7 +130,7 @@ impl Proxy {
         }
     }
 
-    /// What the controllers say about a connection token, or to a question about a key URL.
+    /// Looks up a connection token or a key URL question, in the cache or else at the controller.
     pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, Own> {
         let lookup = self.routes().lookup(token, self.now_ms());
         let answer = match lookup {
@@ -145,7 +145,7 @@ impl Proxy {
         let host = Question::parse(token).map_or("", |question| question.host);
         let routes_are_scarce = self.routes().are_scarce();
         let mut slot = self.slots.wait(host, routes_are_scarce).ok_or(Own::Busy)?;
-        // A browser is told at once that there is no drone, since its page keeps trying.
+        // Fail a browser navigation at once if there is no drone, since its page keeps retrying.
         let is_over = |progress: &Progress| match progress {
             Progress::Waits(reason) => *reason == Own::NoDrone && hold <= self.limits.hold_navigation,
             Progress::Answered(_) => true,
@@ -163,7 +163,7 @@ impl Proxy {
         }
     }
 
-    /// Passes on what is sent over an upgraded connection, in a task of its own.
+    /// Spawns a task that relays an upgraded connection in both directions.
     pub(crate) fn spawn_tunnel(
         self: &Arc<Self>,
         client: OnUpgrade,
@@ -179,7 +179,7 @@ impl Proxy {
             let run = async move {
                 let [client, backend] = tunnel::upgrade(client, backend).await?;
                 match gate {
-                    // Boxed, or the future of every other tunnel would be as large.
+                    // Box the held stream, or it would enlarge the future of every other tunnel.
                     Some(gate) => {
                         tunnel::run(client, Box::new(HeldStream::new(backend, *gate)), is_websocket).await
                     }
@@ -197,7 +197,7 @@ impl Proxy {
     }
 }
 
-/// A request that waits for a route. A token is awaited until its last such request is dropped.
+/// A guard for a request that waits for a route. The lookup ends when its last guard is dropped.
 struct Waiting<'a> {
     proxy: &'a Proxy,
     token: &'a str,

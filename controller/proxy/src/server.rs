@@ -21,38 +21,32 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep, timeout};
 
-/// Time between two checks for idle connections to close.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// What clients and the proxy can agree on, the preferred one first.
+/// The ALPN protocols, in order of preference.
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
-/// How long connections may take to end after they were told to.
+/// How long to wait for connections to close after cancelling them.
 const END_MAX: Duration = Duration::from_secs(1);
 
-/// Why a proxy cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address cannot be listened on.
     #[error("cannot listen on {address}: {error}")]
     Listen {
-        /// The address.
         address: SocketAddr,
-        /// Why not.
         error: io::Error,
     },
-    /// The certificate or its key cannot be used.
     #[error(transparent)]
     Certificate(#[from] TlsError),
-    /// A file that says how to connect to controllers cannot be used.
+    /// A token or certificate file for connecting to the controllers is unusable.
     #[error(transparent)]
     Access(#[from] FieldError),
-    /// There is no client for HTTP.
+    /// The HTTP client for the controllers could not be built.
     #[error("cannot query the controllers: {0}")]
     Discovery(String),
 }
 
-/// A running proxy. When this is dropped it accepts no more connections.
+/// A running proxy. Dropping it stops accepting connections.
 pub struct Server {
-    /// A second handle of the socket for clients, until the proxy stops.
+    /// A duplicate of the listening socket, kept until the proxy stops.
     socket: Option<std::net::TcpListener>,
     address: SocketAddr,
     metrics_address: Option<SocketAddr>,
@@ -61,12 +55,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts one.
     pub async fn start(config: Config, limits: Limits) -> Result<Self, StartError> {
         Self::resume(config, limits, None).await
     }
 
-    /// Starts one that takes over the [socket](Self::socket) of its predecessor, if there was one.
+    /// Starts a proxy on the [socket](Self::socket) `inherited` from its predecessor, if there is one.
     pub async fn resume(
         config: Config,
         limits: Limits,
@@ -99,7 +92,7 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener));
         if let Some(certificates) = proxy.certificates.clone() {
-            // On a worker, so that a flood of queries cannot delay the session.
+            // Serve the challenge ports on a worker, so that a flood of queries cannot delay the session.
             let ports = ChallengePorts::new(&config, proxy.clone(), certificates);
             tasks.spawn_on(ports.run(), proxy.workers.next());
         }
@@ -112,28 +105,26 @@ impl Server {
         Ok(Self { socket, address, metrics_address, proxy, tasks })
     }
 
-    /// Where it serves clients.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The socket on which it accepts clients. The port stays open for as long as a duplicate exists.
+    /// Returns the listening socket. The port stays open for as long as a duplicate exists.
     pub fn socket(&self) -> Option<&std::net::TcpListener> {
         self.socket.as_ref()
     }
 
-    /// Where it serves metrics.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.metrics_address
     }
 
-    /// The certificate, if there is one, for [`holdfast_tls::keep_fresh`].
+    /// Returns the reloadable certificate file, if there is one, for [`holdfast_tls::keep_fresh`].
     pub fn certificates(&self) -> Vec<Arc<dyn Reload>> {
         self.proxy.certificates.iter().map(|it| it.file.certificates()).collect()
     }
 
-    /// Takes no more connections, and waits for those that are open: as long as [`Limits::stop`] for requests in flight and
-    /// upgraded connections, then for responses that still wait for a save, or until `hurry` completes.
+    /// Stops accepting, and drains open connections for up to [`Limits::stop`], then responses that wait for
+    /// a save. Stops draining when `hurry` completes.
     pub async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         self.proxy.wind_down.begin();
@@ -150,8 +141,8 @@ impl Server {
         self.end().await;
     }
 
-    /// Stops for a successor that starts only afterwards, and so serves new connections for as long as it
-    /// can. Each request gets at least [`Limits::stop`]. Upgraded connections are not waited for.
+    /// Drains for a restart. The successor starts only afterwards, so new connections are served for as long
+    /// as possible. Each request gets at least [`Limits::stop`]; upgraded connections are not waited for.
     pub async fn stop_for_restart(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         let proxy = &self.proxy;
@@ -164,7 +155,7 @@ impl Server {
             if timeout(proxy.limits.stop, proxy.wind_down.later.wait()).await.is_err()
                 || !proxy.wind_down.earlier.is_empty()
             {
-                // Busy WebSockets could keep asking for saves.
+                // Close upgraded connections first, since busy WebSockets could keep requesting saves.
                 proxy.ending.cancel();
                 proxy.saves.drain().await;
             }
@@ -180,7 +171,7 @@ impl Server {
         self.proxy.ending.cancel();
         let _ = timeout(END_MAX, self.proxy.connections.wait()).await;
         self.tasks.shutdown().await;
-        // What is left are unfinished requests, which are logged when they are dropped.
+        // Drop the remaining unfinished requests, which logs them.
         self.proxy.workers.stop().await;
     }
 }

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A lookup has no timeout, since its response comes only when the backend is ready. Instead the proxy
-//! monitors the controller, and leaves one that is cut off from the others and would never respond.
+//! monitors the controller, and disconnects if it is partitioned from the others.
 //!
 //! A proxy that asks for saves moves to the leader, where the drones have their sessions. A follower would
 //! have to relay each request. The old session is used until the new one is open.
@@ -38,28 +38,23 @@ use tracing::{info, warn};
 
 /// Time between two pings, and between two checks for keep-alives that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the controller is told whose tokens are in use.
+/// How often the proxy reports the token holders in use to the controller.
 const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
-/// How often the controller is asked whether it can serve requests.
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between two checks whether another controller leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between two checks whether this machine's addresses have changed.
 const INTERFACES_INTERVAL: Duration = Duration::from_secs(2);
-/// Time between two reports of failed requests.
 const UNDELIVERED_INTERVAL: Duration = Duration::from_secs(2);
-/// Most such reports and tests of drones' ports that are in progress or wait for the writer.
+/// Maximum number of diagnostic reports and port tests that are in progress or queued for the writer.
 const DIAGNOSTICS_MAX: usize = 8;
-/// A controller that says no so many times in a row is left.
+/// The proxy disconnects after this many consecutive failed readiness checks.
 const NOT_READY_MAX: u32 = 2;
-/// Pauses between attempts to open a session.
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
-/// After a session that lived this long the next pause is the shortest again.
+/// A session that lasts this long resets the reconnection backoff.
 const SETTLED: Duration = Duration::from_secs(1);
-/// A route holds what the caller of `connect` supplied, which controllers limit to a few KiB.
+/// Maximum size of a controller's message. A route's user data is limited to a few KiB.
 const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// How a session ended, or why there was none.
+/// Why a session ended or could not be opened.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("{0}")]
@@ -68,12 +63,12 @@ enum End {
     NotReady,
 }
 
-/// A socket whose handshake was answered.
+/// A socket to a controller after a successful handshake.
 struct Opened {
     url: String,
     socket: Socket,
     handshake: ControllerHandshake,
-    /// The addresses that the proxy's handshake has named.
+    /// The interface addresses that the proxy sent in its handshake.
     interfaces: BTreeSet<IpAddr>,
 }
 
@@ -92,7 +87,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Keeps a session. Never returns.
+    /// Keeps a session with a controller, reconnecting forever.
     pub(crate) async fn run(self) {
         let mut backoff = BACKOFF;
         loop {
@@ -119,7 +114,7 @@ impl Session {
         }
     }
 
-    /// Serves this session and those that the proxy moves to. Returns where and how the last one ended.
+    /// Serves `opened` and any sessions that replace it. Returns the last one's URL and why it ended.
     async fn keep(&self, mut opened: Opened) -> (String, End) {
         loop {
             let url = opened.url.clone();
@@ -130,7 +125,7 @@ impl Session {
         }
     }
 
-    /// Returns a session with the leader, once that is another controller and saves are being requested.
+    /// Waits until another controller leads while saves are being requested, and opens a session with it.
     async fn open_at_leader(&self, url: &str) -> Opened {
         loop {
             let requests = self.proxy.saves.request_count();
@@ -150,8 +145,8 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
-        // A controller without a leader accepts sessions but resolves no routes. It is better to have no
-        // session, because older routes are then used.
+        // Avoid a controller without a leader: it resolves no routes, whereas with no session stale routes
+        // are used.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
@@ -159,12 +154,12 @@ impl Session {
             cluster: &self.proxy.cluster,
             socket: "proxy-socket",
             message_bytes_max: MESSAGE_BYTES_MAX,
-            // A session that works is not given up for one whose path drops large packets.
+            // Do not replace a working session with one whose network path drops large packets.
             needs_large_packets: occasion == Occasion::MoveToLeader,
         };
         let certificates_cursor = match occasion {
             Occasion::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // The old session may still change the certificates.
+            // Request a full listing, since the old session may still change the certificates.
             Occasion::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {
@@ -233,7 +228,7 @@ impl Session {
                 _ = reports.tick(), if unreported.is_empty() => {
                     unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
                 }
-                // One message in each round, so that questions do not wait for a long report.
+                // Send one chunk per iteration, so that route lookups do not wait for a long report.
                 () = ready(()), if !unreported.is_empty() => {
                     let holders = unreported.split_off(unreported.len().saturating_sub(HOLDERS_MAX));
                     frames.extend(frame(&MessageFromProxy::InUse(holders)));
@@ -287,7 +282,7 @@ impl Session {
                     self.proxy.routes().remove_backend(&backend);
                 }
                 Ok(MessageToProxy::BackendEnding { backend }) => self.proxy.routes().drain_backend(&backend),
-                // A reason that only a newer controller knows leaves the last one in place.
+                // Keep the previous reason if a newer controller sends an unknown one.
                 Ok(MessageToProxy::KeyWaits { reason: NoRoute::Other, .. }) => {}
                 Ok(MessageToProxy::KeyWaits { token, reason }) => {
                     self.proxy.routes().set_reason(&token, Own::from(Some(reason)));
@@ -302,7 +297,7 @@ impl Session {
                     latest_probe.send_replace(id);
                 }
                 Ok(MessageToProxy::TryTestPorts(request)) => {
-                    // The controller reports a missing reply.
+                    // Drop the request if too many are in progress. The controller reports the missing reply.
                     if let Ok(reply) = diagnostics.clone().try_reserve_owned() {
                         tokio::spawn(test_ports::try_all(request, reply));
                     }
@@ -332,7 +327,6 @@ impl Session {
             let report = self.proxy.undelivered.report(std::time::Instant::now());
             if !(was_empty && report.is_empty()) {
                 was_empty = report.is_empty();
-                // The writer ends only with the session.
                 let _ = diagnostics.send(MessageFromProxy::Undelivered(report)).await;
             }
             sleep(UNDELIVERED_INTERVAL).await;
@@ -350,7 +344,7 @@ impl Session {
         }
     }
 
-    /// Returns when the controller can serve no requests. The checks also keep the list of members fresh.
+    /// Returns once the controller stops being ready. The checks also keep the member list fresh.
     async fn watch(&self, url: &str) -> End {
         let mut checks = interval(READY_CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -363,7 +357,7 @@ impl Session {
     }
 }
 
-/// The kernel can hold this request while it changes a link.
+/// Lists the machine's addresses on a blocking thread, since the kernel can stall while it changes a link.
 async fn read_interfaces() -> BTreeSet<IpAddr> {
     tokio::task::spawn_blocking(interfaces::addresses).await.unwrap_or_default()
 }
@@ -372,7 +366,7 @@ async fn follow_interfaces(latest: watch::Sender<BTreeSet<IpAddr>>) -> ! {
     loop {
         sleep(INTERFACES_INTERVAL).await;
         let addresses = read_interfaces().await;
-        // The list is empty if it cannot be read, for example while the proxy has no file descriptor left.
+        // Ignore an empty list, which means that the read failed, for example for lack of file descriptors.
         if !addresses.is_empty() && *latest.borrow() != addresses {
             latest.send_replace(addresses);
         }

@@ -1,7 +1,7 @@
 //! A TCP connection, to a client or a backend, that tells a dead peer from a slow one.
 //!
-//! `TCP_USER_TIMEOUT` cannot: it also ends a connection whose peer acknowledges every probe but has no room for more data. Nor
-//! can a PING of HTTP/2, which waits behind that data. So a waiting connection asks the kernel when it last heard from the peer.
+//! `TCP_USER_TIMEOUT` also drops a live peer whose receive window is full, and an HTTP/2 PING queues behind
+//! the data. A waiting connection therefore reads from `TCP_INFO` when the kernel last heard from the peer.
 
 use crate::limits::Limits;
 use nix::libc;
@@ -17,33 +17,32 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// After this time a silent connection is probed.
+/// The idle time before the first TCP keep-alive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(20);
-/// Time between two probes.
 const PROBE_EVERY: Duration = Duration::from_secs(10);
-/// How many probes or retransmissions in a row a peer must miss. Silence alone proves nothing, since the kernel probes a full
-/// receive window as rarely as every two minutes.
+/// Consecutive probes or retransmissions that a peer must miss to count as dead. Silence alone proves
+/// nothing, since the kernel probes a full receive window as rarely as every two minutes.
 const UNANSWERED_MIN: u8 = 3;
-/// How often a waiting connection is checked within the silence that ends it.
+/// How many times per `silence_max` a waiting connection checks its peer.
 const CHECKS_PER_SILENCE: u32 = 3;
-/// How long a read waits once the backend has ended. A live machine still delivers the last bytes, and may have to retransmit one
-/// packet; a dead one never closes the connection.
+/// How long a read waits after the backend has terminated. A live machine may still retransmit the last
+/// bytes, but a dead one never closes the connection.
 const LAST_BYTES_WITHIN: Duration = Duration::from_millis(500);
-/// After this many bytes a socket that is read in turns yields to other tasks.
+/// With [`Socket::read_in_turns`], the socket yields to other tasks after reading this many bytes.
 const TURN_BYTES: usize = 32 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Socket {
     pub(crate) stream: TcpStream,
-    /// Discards what can no longer be sent. A backend that refuses an upload closes the connection, and the HTTP library would
-    /// report the failed write instead of reading the response that came before it.
+    /// Whether to ignore write errors after a reset. A backend that refuses an upload closes the connection,
+    /// and hyper would report the failed write instead of the backend's response.
     pub(crate) ignores_reset: bool,
     silence_max: Duration,
     next_check: Pin<Box<Sleep>>,
     backend_ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    /// Runs while a read waits for a backend that has ended.
+    /// The [`LAST_BYTES_WITHIN`] timer, which runs while a read waits for a terminated backend.
     last_bytes: Option<Pin<Box<Sleep>>>,
-    /// See [`Self::read_in_turns`].
+    /// The bytes read in the current poll, if [`Self::read_in_turns`] is enabled.
     turn_bytes: OnceLock<Arc<AtomicUsize>>,
 }
 
@@ -51,7 +50,7 @@ impl Socket {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
         let socket = socket2::SockRef::from(&stream);
         let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
-        // Drops a live peer that never reads again. The response timeout, with its 504, comes first.
+        // Drop a live peer that never reads again, but only after the response timeout has sent its 504.
         let stall_max = limits.response.saturating_add(limits.client_silence);
         let set = stream
             .set_nodelay(true)
@@ -116,7 +115,7 @@ impl Socket {
         silence >= self.silence_max && info.tcpi_retransmits.max(info.tcpi_probes) >= UNANSWERED_MIN
     }
 
-    /// Turns a wait for a dead peer into an error.
+    /// Turns a pending `polled` into a timeout error if the peer is dead.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         while polled.is_pending() && self.next_check.as_mut().poll(cx).is_ready() {
             if self.is_peer_dead() {

@@ -1,4 +1,4 @@
-//! Tries the drones' test ports, when a controller asks for that.
+//! Tests the connectivity to drones' test ports at a controller's request.
 
 use futures::{StreamExt, stream};
 use holdfast_api::delivery::TEST_PORT_BYTES;
@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::OwnedPermit;
 use tokio::time::timeout;
 
-/// Long enough for two retransmissions of a SYN.
+/// Timeout for connecting and for the echo. It allows two retransmissions of a SYN.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const CONNECTIONS_MAX: usize = 256;
 

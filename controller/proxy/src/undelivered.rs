@@ -1,4 +1,4 @@
-//! The hosts, backends and keys for which requests fail. The controllers judge the cluster's health by them.
+//! Tracks the hosts, backends and keys whose requests fail, for the cluster's health report.
 
 use crate::http::response::Own;
 use holdfast_api::delivery::{DeliveryFailure, DeliveryStep, FAILURES_PER_STEP_MAX};
@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 /// How long a failure is reported if no further request comes.
 const KEEP_FOR: Duration = Duration::from_secs(5 * 60);
-/// In a full table, a failure that has not recurred for this long makes room for a new one.
+/// When the table is full, a failure that has not recurred for this long is evicted.
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
-/// A client that gives up sooner says nothing about the cluster.
+/// A request that its client abandons counts as a failure only after this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-/// A verb, a host name and a token.
+/// Maximum length of a failure's target: a verb, a host name and a token.
 const TARGET_BYTES_MAX: usize = TOKEN_BYTES_MAX + 300;
 
 struct Streak {
@@ -24,24 +24,24 @@ struct Streak {
     last: Instant,
 }
 
-/// The failures since the last success, for each step by [`name_of`] their target. Responses are listed by key,
-/// because each backend of a crashing key fails only once.
+/// The current failure streaks, by step and by [`name_of`] their target. Response failures are tracked per
+/// key, because each backend of a crashing key fails only once.
 #[derive(Default)]
 pub(crate) struct Undelivered(RwLock<BTreeMap<DeliveryStep, BTreeMap<String, Streak>>>);
 
-/// All tokens for one host lead to one key.
+/// Returns the name to track `target` under: for a key URL its host, since all its tokens lead to one key.
 fn name_of(target: &str) -> &str {
     Question::parse(target).map_or(target, |question| question.host)
 }
 
-/// Leaves out what the client or an operator has asked for, and what a request without a valid token can get.
+/// Returns whether `own` is a cluster fault: a 5xx that is not deliberate and that needs a valid token.
 fn is_failure(own: Own) -> bool {
     own.status() >= StatusCode::INTERNAL_SERVER_ERROR
         && !matches!(own, Own::Asleep | Own::Suspended | Own::Busy | Own::NoController)
 }
 
 impl Undelivered {
-    /// Begins a step that fails with `if_abandoned` if the client does not wait for its end.
+    /// Starts tracking a step. It is recorded as `if_abandoned` if the client gives up before it ends.
     pub(crate) fn begin<'a>(
         &'a self,
         step: DeliveryStep,
@@ -51,7 +51,7 @@ impl Undelivered {
         PendingStep { all: self, step, target, began: Instant::now(), if_abandoned: Some(if_abandoned) }
     }
 
-    /// Records how a request has ended that was routed to `backend`.
+    /// Records the outcome of a request that was routed to `backend`.
     pub(crate) fn responded(&self, key_id: &str, backend: &str, error: Option<Own>) {
         match error {
             None => self.clear(DeliveryStep::Response, key_id),
@@ -70,7 +70,8 @@ impl Undelivered {
     }
 
     fn add(&self, step: DeliveryStep, name: &str, target: &str, cause: Own, began: Instant, now: Instant) {
-        // Clients choose the token, and must not make a report too large for the socket.
+        // Skip unusual targets: clients choose the token, and must not make a report too large for the
+        // socket.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
             return;
@@ -86,7 +87,7 @@ impl Undelivered {
         }
     }
 
-    /// Forgets old failures, and returns the others.
+    /// Expires old failures, and returns the rest.
     pub(crate) fn report(&self, now: Instant) -> Vec<DeliveryFailure> {
         let age_ms = |at: Instant| u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
         let mut report = Vec::new();
@@ -105,7 +106,7 @@ impl Undelivered {
     }
 }
 
-/// A step that a request waits for.
+/// A guard for a delivery step in progress, which records a failure if it is abandoned.
 pub(crate) struct PendingStep<'a> {
     all: &'a Undelivered,
     step: DeliveryStep,

@@ -1,8 +1,8 @@
-//! Tracks the requests that a proxy finishes before it exits.
+//! Tracks the requests that a proxy drains before it exits.
 //!
-//! Once the wind-down has begun, each response tells its client to open a new connection. In a restart the
-//! proxy keeps accepting until the *earlier* requests are over, so they delay nobody. Then it stops
-//! accepting, and new connections wait in the kernel's queue for as long as the *later* requests take.
+//! During the drain, each response tells its client to reconnect. In a restart the proxy keeps accepting
+//! until the `earlier` requests, from before the drain, have finished. Then it stops accepting, and new
+//! connections wait in the kernel's backlog until the `later` requests have finished.
 
 use hyper::{Method, Request, header};
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ pub(crate) struct WindDown {
     pub(crate) later: TaskTracker,
 }
 
-/// Counts a new connection until its first request arrives.
+/// Tracks a new connection until its first request arrives.
 pub(crate) type Opening = Mutex<Option<TaskTrackerToken>>;
 
 impl WindDown {
@@ -39,8 +39,7 @@ impl WindDown {
         Mutex::new(Some(self.token()))
     }
 
-    /// A restart waits until the result is dropped. It does not wait for an `EventSource`, which never ends
-    /// and reconnects by itself.
+    /// Tracks `request`, so that a restart waits for it. An `EventSource` is exempt, since it never ends.
     pub(crate) fn track_request<B>(
         &self,
         request: &Request<B>,

@@ -1,7 +1,7 @@
-//! One single-threaded runtime for each core. A client's connection stays on the one that it was given to.
+//! One single-threaded runtime for each core. A client's connection stays on one runtime.
 //!
-//! A request passes between the tasks of two connections, the client's and the backend's. That takes less CPU when both run on
-//! one thread, in the order in which they became ready, than with work stealing.
+//! A request passes between the client's and the backend's connection tasks. Running both on one thread takes
+//! less CPU than work stealing.
 
 use std::io;
 use std::num::NonZero;
@@ -10,11 +10,11 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 
-/// Most tasks that run between two polls for IO and timers. Tokio's default of 61 splits the batches of a busy worker. Many more
-/// would let one fast download delay its other connections.
+/// The number of tasks run between polls for IO and timers. Tokio's default of 61 splits a busy worker's
+/// batches, while a much higher value would let one fast download delay other connections.
 const EVENT_INTERVAL: u32 = 256;
 
-/// How many workers a proxy has: at least one, and as many as Tokio would start.
+/// Returns the number of workers: as many as Tokio would start.
 pub(crate) fn count() -> usize {
     let given = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
     given.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)
@@ -24,7 +24,7 @@ pub(crate) fn count() -> usize {
 pub(crate) struct Workers {
     runtimes: Vec<Handle>,
     turn: AtomicUsize,
-    /// Each thread holds a receiver until it has dropped its tasks.
+    /// The stop signal. Each thread holds a receiver until it has dropped its tasks.
     stop: watch::Sender<()>,
 }
 
@@ -53,12 +53,12 @@ impl Workers {
         Ok(Self { runtimes, turn: AtomicUsize::new(0), stop })
     }
 
-    /// The runtime for the next connection, by round robin.
+    /// Returns the runtime for the next connection, by round robin.
     pub(crate) fn next(&self) -> &Handle {
         &self.runtimes[self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]
     }
 
-    /// Drops all their tasks, and waits for that.
+    /// Stops all workers, and waits until they have dropped their tasks.
     pub(crate) async fn stop(&self) {
         self.stop.send_replace(());
         self.stop.closed().await;

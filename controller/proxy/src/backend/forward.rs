@@ -1,7 +1,8 @@
-//! Sends a request to its backend, over a connection that waits for one or over a new one.
+//! Sends a request to its backend, over a pooled or a new connection.
 //!
-//! A request with a body has a connection of its own, which the backend is asked to close. Many simple servers do not read a
-//! body that they do not expect, and would take it for the next request: with verified headers that the client has written.
+//! A request with a body gets its own connection, which the backend is asked to close. This prevents request
+//! smuggling: many simple servers would parse an unread body as the next request, with forged verified
+//! headers.
 
 use crate::backend::{Backend, Connection};
 use crate::closing;
@@ -27,22 +28,21 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Largest head of a response, and most bytes of a body that are read ahead of the client.
+/// Maximum size of a response head, and of the body bytes that are read ahead of the client.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// How often a request may be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// One that changes nothing is sent again if the backend closes an idle connection at that moment.
+    /// A read-only request is resent if the backend closes the pooled connection at that moment.
     Repeatable,
-    /// At most once, and not to a backend that is ending. Whenever it was not sent, it is returned.
+    /// The request is sent at most once, and never to an ending backend. An unsent request is returned.
     Once { connect_within: Duration },
 }
 
-/// Why there is no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
-    /// The backend has seen nothing of the request, which is returned.
+    /// No byte of the request reached the backend. The request is returned for a retry.
     #[error("cannot connect: {error}")]
     NotConnected { error: io::Error, request: Box<Request<RequestBody>> },
     #[error("no connection within {0:?}")]
@@ -56,13 +56,13 @@ pub(crate) enum ForwardError {
 }
 
 impl ForwardError {
-    /// Logs it, and returns what the client gets.
+    /// Logs the error, and converts it to the error response for the client.
     pub(crate) fn report(&self, backend: &Backend, delivery: Delivery) -> Own {
         tracing::info!(backend = backend.id, address = %backend.address, error = %self, "no response");
         match self {
             Self::NotConnected { .. } | Self::ConnectTimedOut(_) => Own::Unreachable,
             Self::ResponseTimedOut(_) => Own::TimedOut,
-            // A 410 would tell the client that the request was not sent.
+            // Avoid a 410, which would tell the client that the request was not sent.
             Self::Revoked => Own::Interrupted,
             Self::Http(error) => {
                 let mut cause = error.source();
@@ -79,7 +79,7 @@ impl ForwardError {
     }
 }
 
-/// Returns the head of the response, and the connection if it can be reused after the body.
+/// Forwards `request`. Returns the response, and the connection if it can be reused after the body.
 pub(crate) async fn forward(
     backend: &Backend,
     mut request: Request<RequestBody>,
@@ -100,7 +100,7 @@ pub(crate) async fn forward(
         match answer(connection.sender.try_send_request(request), None, limits).await? {
             Ok(response) => return Ok((response, Some(connection))),
             Err(mut error) => {
-                // The backend has closed the connection at this moment.
+                // Retry if the backend closed the pooled connection just as the request was sent.
                 let has_ended = error.error().is_incomplete_message() || error.error().is_canceled();
                 request = match (error.take_message(), copy) {
                     (Some(request), _) => request,
@@ -126,10 +126,10 @@ pub(crate) async fn forward(
     let mut builder = http1::Builder::new();
     let (sender, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
     let mut connection = Connection { sender, worker: thread::current().id() };
-    // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
+    // Abort the connection task if the request is dropped, or it would first wait to send the rest.
     let driver = driver.with_upgrades();
     let driver = AbortOnDropHandle::new(match has_body.then(closing::holder).flatten() {
-        // An upload can outlast its response.
+        // Cancel the connection on revocation, since an upload can outlast its response.
         Some(holder) => {
             tokio::spawn(async move { holder.closed.run_until_cancelled(driver).await.unwrap_or(Ok(())) })
         }
@@ -176,7 +176,7 @@ async fn answer<T>(
     }
 }
 
-/// The same request, which has no body.
+/// Clones a request that has no body.
 fn copy(request: &Request<RequestBody>) -> Request<RequestBody> {
     let mut copy = Request::new(RequestBody::default());
     *copy.method_mut() = request.method().clone();

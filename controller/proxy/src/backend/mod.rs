@@ -1,4 +1,4 @@
-//! Whether a backend is in use, and its pool of idle connections, over which [`forward`] sends requests.
+//! Per-backend state: usage tracking, and the pool of idle connections that [`forward`] uses.
 
 pub(crate) mod forward;
 pub(crate) mod tunnel;
@@ -19,23 +19,21 @@ use tokio_util::sync::CancellationToken;
 const KEEP_ALIVE_MS: u64 = 7_000;
 /// The idle timeout is short because drones count a backend with an open connection as in use.
 const IDLE_MAX: Duration = Duration::from_secs(2);
-/// How long it waits for a request that cannot be repeated, in case the backend is just closing it.
+/// Maximum idle time of a connection reused for a request that can't be retried, as the backend may close it.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
-/// How long it waits for a request by key URL. One that is written to a dead machine is lost, whereas one that cannot connect
-/// goes to the next backend. So only bursts of requests share connections.
+/// Maximum idle time of a connection reused for a key URL request. A request written to a dead machine is
+/// lost, whereas a failed connect moves on to the next backend, so only bursts share connections.
 const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
 
 const NEVER: u64 = u64::MAX;
 
-/// A connection to a backend. Closed when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) sender: SendRequest<RequestBody>,
-    /// The thread that runs its task.
+    /// The thread that runs the connection's task.
     pub(crate) worker: ThreadId,
 }
 
-/// A connection that waits for the next request.
 #[derive(Debug)]
 struct Idle {
     connection: Connection,
@@ -47,18 +45,18 @@ struct Idle {
 pub(crate) struct Backend {
     pub(crate) id: String,
     pub(crate) address: SocketAddr,
-    /// Requests in flight, and upgraded connections.
+    /// The number of requests in flight and upgraded connections.
     uses: AtomicUsize,
     /// Whether there was a request since the last keep-alive.
     was_used: AtomicBool,
-    /// When the last keep-alive was taken, or [`NEVER`].
+    /// When the last keep-alive was sent, or [`NEVER`].
     kept_alive_ms: AtomicU64,
-    /// What the gates of its responses hold.
+    /// The bytes of this backend's responses that are buffered while waiting for a save.
     pub(crate) held_bytes: AtomicUsize,
-    /// Cancelled when a controller says that it has ended.
+    /// Cancelled when a controller reports that the backend has terminated.
     pub(crate) ended: CancellationToken,
     ending: Mutex<CancellationToken>,
-    /// The last one was used last.
+    /// The idle connections, most recently used last.
     idle: Mutex<Vec<Idle>>,
 }
 
@@ -91,7 +89,7 @@ impl Backend {
         self.uses.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether a keep-alive is due now, which then counts as sent.
+    /// Returns whether a keep-alive is due, and if so records it as sent.
     pub(crate) fn take_keep_alive(&self, now_ms: u64) -> bool {
         let last_ms = self.kept_alive_ms.load(Ordering::Relaxed);
         if last_ms != NEVER && now_ms.saturating_sub(last_ms) < KEEP_ALIVE_MS {
@@ -110,12 +108,12 @@ impl Backend {
         self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
     }
 
-    /// Cancelled when it must get no more requests by key URL.
+    /// Returns a token that is cancelled when the backend must get no more key URL requests.
     pub(crate) fn ending(&self) -> CancellationToken {
         self.ending.lock().clone()
     }
 
-    /// A controller has routed a key URL here, which overrides an earlier notice that it is ending.
+    /// Clears the ending state, because a controller has routed a key URL to this backend again.
     pub(crate) fn set_serving(&self) {
         let mut ending = self.ending.lock();
         if ending.is_cancelled() {
@@ -128,18 +126,19 @@ impl Backend {
         self.set_ending();
     }
 
-    /// From now on it has no idle connections, which its drone would take for open requests.
+    /// Marks the backend as ending, and closes its idle connections, which its drone would count as active.
     pub(crate) fn set_ending(&self) {
         self.ending().cancel();
         self.idle.lock().clear();
     }
 
-    /// An idle connection. A request that `is_repeatable` can be resent if the backend closes it just then.
+    /// Takes an idle connection. If the request `is_repeatable`, an older connection is acceptable.
     pub(crate) fn take_connection(&self, is_repeatable: bool) -> Option<Connection> {
         self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
     }
 
-    /// A connection for a request by key URL. Closes older ones, since a backend may serve one at a time.
+    /// Takes a very recent connection for a key URL request, or else closes all idle ones, since a backend
+    /// may serve only one connection at a time.
     pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
         let fresh = self.take_idle(IDLE_MAX_FOR_KEYS);
         if fresh.is_none() || self.ending.lock().is_cancelled() {
@@ -149,7 +148,8 @@ impl Backend {
         fresh
     }
 
-    /// Prefers this worker's connections, but takes another's too, since a backend may serve one at a time.
+    /// Takes a connection idle for at most `idle_max`, preferably this worker's. Another worker's is better
+    /// than a new one, since a backend may serve only one at a time.
     fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
         let worker = thread::current().id();
         let now = Instant::now();
@@ -166,7 +166,7 @@ impl Backend {
         None
     }
 
-    /// Keeps a connection for the next request, if there is a permit for it.
+    /// Returns a connection to the pool, if `permits` allows another idle connection.
     pub(crate) fn return_connection(&self, connection: Connection, permits: &Arc<Semaphore>) {
         let mut idle = self.idle.lock();
         if connection.sender.is_closed() || self.ending.lock().is_cancelled() {
@@ -177,7 +177,6 @@ impl Backend {
         }
     }
 
-    /// Closes connections that have waited for too long.
     pub(crate) fn close_idle(&self) {
         let mut idle = self.idle.lock();
         let old = idle.partition_point(|waiting| waiting.since.elapsed() > IDLE_MAX);

@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Buffer of a direction in which little or nothing is sent. Most connections are quiet, and there are many.
+/// Buffer size for a quiet direction of a tunnel. It is small because there are many quiet tunnels.
 const QUIET_BYTES: usize = 1024;
-/// Buffer of a direction in which more is sent.
+/// Buffer size for a busy direction of a tunnel.
 const BUSY_BYTES: usize = 32 * 1024;
-/// How long the other direction of a WebSocket may continue when one has ended. Its ends close both.
+/// How long a half-closed WebSocket may stay open. Its endpoints normally close both directions.
 const CLOSING_MAX: Duration = Duration::from_secs(5);
 
 /// Returns the client's connection and the backend's, once both are upgraded.
@@ -22,7 +22,7 @@ pub(crate) async fn upgrade(client: OnUpgrade, backend: OnUpgrade) -> io::Result
     Ok([client, backend].map(TokioIo::new))
 }
 
-/// Passes on what both sides send until both have ended, or one has failed.
+/// Relays bytes in both directions until both sides have closed, or one has failed.
 pub(crate) async fn run(
     client: impl AsyncRead + AsyncWrite + Send,
     backend: impl AsyncRead + AsyncWrite + Send,
@@ -37,14 +37,14 @@ pub(crate) async fn run(
         ended = &mut down => { ended?; up }
     };
     if is_websocket {
-        // A side that does not close its half is left behind.
+        // Stop waiting for a side that does not close its half.
         timeout(CLOSING_MAX, rest).await.unwrap_or(Ok(()))
     } else {
         rest.await
     }
 }
 
-/// Passes on one direction until its end.
+/// Copies one direction until EOF, resizing the buffer to match the traffic.
 async fn pass_on(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
     let mut buffer = vec![0; QUIET_BYTES];
     loop {

@@ -1,7 +1,6 @@
 //! Chooses the certificate of each handshake by SNI.
 //!
-//! The cluster's certificates are held only in memory. A new process has visitors before it has them,
-//! certainly if it has inherited the port, so their handshakes wait.
+//! The cluster's certificates are held only in memory, so after a start handshakes wait until they arrive.
 
 mod table;
 
@@ -19,19 +18,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// For so long after its start, a proxy expects that the cluster may have a certificate that takes precedence
-/// over the operator's file.
+/// How long after its start a proxy waits for a cluster certificate before it serves `--tls-cert`.
 const FILE_DELAY: Duration = Duration::from_secs(5);
-/// Most problems in a report.
 const PROBLEMS_MAX: usize = 8;
 
-/// The state of a proxy that serves HTTPS.
+/// The certificates and ACME state of a proxy that serves HTTPS.
 pub(crate) struct Certificates {
     pub(crate) file: ServerTls,
     table: watch::Sender<CertificateTable>,
-    /// None while the cluster has ACME off.
+    /// The ACME challenges to serve; `None` while the cluster has ACME off.
     pub(crate) acme: watch::Sender<Option<AcmeChallenges>>,
-    /// Why ports for the challenges are not open.
+    /// The errors from opening the challenge ports.
     pub(crate) port_problems: Mutex<Vec<String>>,
     started: Instant,
 }
@@ -78,7 +75,7 @@ impl Certificates {
         CertificateReport { file, problems }
     }
 
-    /// Does the handshake with a client, which waits up to `hold` for its certificate.
+    /// Performs the TLS handshake with a client, waiting up to `hold` for the certificates to arrive.
     pub(crate) async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         socket: T,
@@ -92,7 +89,7 @@ impl Certificates {
         self.file.finish(hello, chosen.as_deref()).await
     }
 
-    /// None stands for the file.
+    /// Chooses the certificate for `host`. `None` means the `--tls-cert` file.
     async fn choose(&self, host: &str, hold: Duration) -> io::Result<Option<Arc<Bundle>>> {
         let file = self.file.bundle();
         let now_ms = WallTime::now().wall_ms();
@@ -103,19 +100,19 @@ impl Certificates {
             let until = Instant::now() + hold;
             self.wait(until.min(self.started + FILE_DELAY), |table| unexpired(table, None).is_some()).await;
             let is_known = self.wait(until, |table| unexpired(table, file.as_ref()).is_some()).await;
-            // With a file for this host, a cluster that has no other certificates can still respond with 503.
+            // Fail only if the file does not cover this host. If it does, the client can at least get a 503.
             if !is_known && file.as_ref().is_some_and(|file| !file.covers(host)) {
                 return Err(io::Error::other("no controller has sent the certificates yet"));
             }
         }
         let table = self.table.borrow();
-        // If all seem expired, this machine's clock may be wrong.
+        // If all certificates seem expired, use the first anyway, since this machine's clock may be wrong.
         let chosen = unexpired(&table, file.as_ref())
             .or_else(|| table.candidates(host, file.as_ref()).next().cloned());
         Ok(chosen)
     }
 
-    /// Returns whether the table was loaded, or had enough, before the deadline.
+    /// Waits until the table is loaded or satisfies `has_enough`. Returns false on timeout.
     async fn wait(&self, until: Instant, has_enough: impl Fn(&CertificateTable) -> bool) -> bool {
         let mut changes = self.table.subscribe();
         timeout_at(until, changes.wait_for(move |table| table.is_loaded || has_enough(table))).await.is_ok()

@@ -1,4 +1,4 @@
-//! The certificates that controllers have sent, and which of them a host gets.
+//! The certificates received from the controllers, and their precedence for each host.
 
 use holdfast_api::certificates_socket::{CertificateUpdate, NamedCertificates};
 use holdfast_tls::{Bundle, wildcard_of};
@@ -34,7 +34,7 @@ fn parse(named: &NamedCertificates) -> Result<OfName, String> {
     })
 }
 
-/// Whether browsers may trust the certificate of `--tls-cert`. Otherwise it is only the fallback.
+/// Returns whether the `--tls-cert` certificate may be publicly trusted. If not, it is only the fallback.
 pub(super) fn is_replaced(file: &Bundle) -> bool {
     !file.is_from_own_ca() && !file.is_self_signed
 }
@@ -42,12 +42,12 @@ pub(super) fn is_replaced(file: &Bundle) -> bool {
 #[derive(Default)]
 pub(super) struct CertificateTable {
     names: HashMap<String, OfName>,
-    /// The names of a full listing that is in progress. Others are served until it is complete.
+    /// The names seen so far in an ongoing full listing. Other names are served until it is complete.
     listed: Option<HashSet<String>>,
-    /// Why the latest certificate of a name cannot be used. The previous one stays.
+    /// For each name whose latest certificate is unusable, the reason. Its previous certificate stays in use.
     pub(super) unusable: BTreeMap<String, String>,
     pub(super) cursor: Option<String>,
-    /// Whether a controller has sent everything once.
+    /// Whether a full listing has ever been received.
     pub(super) is_loaded: bool,
 }
 
@@ -78,7 +78,7 @@ impl CertificateTable {
         }
     }
 
-    /// The certificates for a host, the preferred one first. `file` is that of `--tls-cert`.
+    /// Returns the certificates for `host` in order of preference. `file` is the `--tls-cert` certificate.
     pub(super) fn candidates<'a>(
         &'a self,
         host: &str,

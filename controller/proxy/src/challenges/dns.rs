@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::{NS, SOA, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use holdfast_api::certificates_socket::ChallengeZone;
 
-/// A resolver must not keep a value, or the lack of one, from before an order.
+/// The TTL of all records. It is minimal, so that resolvers cache no result from before an order.
 const TTL_S: u32 = 1;
 /// The SOA's timers for secondary servers, of which there are none.
 const SECONDARY_TIMER_S: i32 = 3_600;
@@ -18,8 +18,8 @@ pub(crate) enum Transport {
     Tcp,
 }
 
-/// `hosts` are the cluster's name and its aliases. What is not a query gets no response, or two
-/// servers could keep each other busy.
+/// Responds to a DNS query. `hosts` are the cluster's name and aliases. Other messages are ignored, to
+/// prevent loops between servers.
 pub(crate) fn respond(
     bytes: &[u8],
     by: Transport,
@@ -43,7 +43,7 @@ pub(crate) fn respond(
     Some(whole)
 }
 
-/// Adds the records. None if a name of the cluster is not valid in the DNS.
+/// Adds the answer records to `response`. Returns `None` if a name of the cluster is not a valid DNS name.
 fn fill(
     response: &mut Message,
     request: &Message,
@@ -51,7 +51,7 @@ fn fill(
     zones: &[ChallengeZone],
 ) -> Option<ResponseCode> {
     let [query] = request.queries.as_slice() else { return Some(ResponseCode::FormErr) };
-    // Resolvers vary the case of the name, and expect it back unchanged.
+    // Echo the query unchanged, since resolvers randomise the name's case and expect it back.
     response.add_query(query.clone());
     if request.metadata.op_code != OpCode::Query {
         return Some(ResponseCode::NotImp);
@@ -68,11 +68,11 @@ fn fill(
     let Some((apex, zone)) = apexes.find(|(apex, _)| apex.zone_of(&query.name)) else {
         return Some(ResponseCode::Refused);
     };
-    // After a change of the domain, the earlier one may no longer resolve.
+    // Prefer a name server in the zone's own domain, since an earlier domain may not resolve any more.
     let is_in_domain = |host: &&String| host.split_once('.').is_some_and(|(_, it)| it == zone.domain);
     let server = hosts.iter().find(is_in_domain).or(hosts.first())?;
     let server = name(format!("{server}."))?;
-    // By this contact, a controller tells our zone from another.
+    // A controller recognises this zone as its own by the SOA contact.
     let contact = name(format!("holdfast.{}.", zone.domain))?;
     let timer = SECONDARY_TIMER_S;
     let soa = RData::SOA(SOA::new(server.clone(), contact, 1, timer, timer, timer, TTL_S));

@@ -13,7 +13,7 @@ const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 const PROBE_TOKEN: &str = "holdfast-probe";
 const TOKEN_BYTES_MAX: usize = 256;
 
-/// `thumbprint` is that of the cluster's ACME account, so the response is of no use to any other account.
+/// Responds to a request on port 80. `thumbprint` ties a challenge response to the cluster's ACME account.
 pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) -> Response<Bytes> {
     let text = |status, text: String| response::own(status, text, response::TEXT);
     match (parts.uri.path().strip_prefix(CHALLENGE_PATH), thumbprint) {
@@ -21,7 +21,7 @@ pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) ->
         (Some(token), Some(thumbprint)) if is_token(token) => {
             text(StatusCode::OK, format!("{token}.{thumbprint}"))
         }
-        // A CA follows redirects, so a backend could otherwise get itself a certificate.
+        // Never redirect a challenge: a CA follows redirects, so a backend could obtain a certificate.
         (Some(_), _) => text(StatusCode::NOT_FOUND, "there is no such challenge\n".to_owned()),
         (None, _) => match https_url(parts, cluster) {
             Some(url) => response::redirect(StatusCode::PERMANENT_REDIRECT, url),
@@ -35,7 +35,7 @@ fn is_token(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
-/// The port is the one in the cluster's name, since a port mapping may hide the listener's.
+/// Returns the request's `https` URL. It uses the port in `cluster`, since the listener's may be remapped.
 fn https_url(parts: &Parts, cluster: &str) -> Option<HeaderValue> {
     let host = host_name(request::host(parts).ok()?.to_str().ok()?);
     let target = parts.uri.path_and_query().map(PathAndQuery::as_str).filter(|it| it.starts_with('/'))?;

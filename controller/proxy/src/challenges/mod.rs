@@ -37,7 +37,7 @@ pub(crate) struct ChallengePorts {
     responder: Responder,
     http: SocketAddr,
     dns: Vec<SocketAddr>,
-    /// Dropping the tasks closes their sockets.
+    /// The tasks that serve each open endpoint. Dropping them closes its sockets.
     open: BTreeMap<Endpoint, JoinSet<()>>,
 }
 
@@ -56,7 +56,7 @@ impl ChallengePorts {
         }
     }
 
-    /// Never returns.
+    /// Opens and closes the ports as ACME is turned on and off. Never returns.
     pub(crate) async fn run(mut self) {
         let mut acme = self.responder.certificates.acme.subscribe();
         let mut addresses = BTreeSet::new();
@@ -64,7 +64,7 @@ impl ChallengePorts {
             let is_on = acme.borrow_and_update().is_some();
             if is_on {
                 let found = spawn_blocking(interfaces::addresses).await.unwrap_or_default();
-                // The list is empty if it cannot be read.
+                // Keep the previous addresses if the list is empty, which means that the read failed.
                 if !found.is_empty() {
                     addresses = found;
                 }
@@ -74,14 +74,13 @@ impl ChallengePorts {
             } else {
                 self.open.clear();
                 self.report(Vec::new());
-                // The responder holds the sender.
                 let _ = acme.changed().await;
             }
         }
     }
 
-    /// A wildcard for DNS stands for each of the machine's `addresses`. That leaves loopback to a local
-    /// resolver, and each response leaves from the address that was asked.
+    /// Returns the endpoints to listen on. A wildcard DNS address expands to the machine's `addresses`, which
+    /// leaves loopback to a local resolver and makes each response come from the queried address.
     fn wanted(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<Endpoint> {
         let mut wanted = BTreeSet::from([Endpoint::Http(self.http)]);
         for given in &self.dns {
@@ -95,7 +94,7 @@ impl ChallengePorts {
         wanted
     }
 
-    /// Returns the problems.
+    /// Opens the wanted endpoints, closes the others, and returns the errors to report.
     async fn open_all(&mut self, addresses: &BTreeSet<IpAddr>) -> Vec<String> {
         let mut wanted = self.wanted(addresses);
         self.open.retain(|endpoint, _| wanted.remove(endpoint));
@@ -111,7 +110,8 @@ impl ChallengePorts {
         for (endpoint, error) in failed {
             let (address, flag) = match endpoint {
                 Endpoint::Http(address) => (address, "--http-listen"),
-                // libvirt and LXD run a resolver on their private bridges, where no CA will ask.
+                // Ignore a conflict on a private address: libvirt and LXD run resolvers there, and no CA asks
+                // there.
                 Endpoint::Dns(at) if has_dns && !is_public(at.ip()) && !self.dns.contains(&at) => continue,
                 Endpoint::Dns(address) => (address, "--dns-listen"),
             };

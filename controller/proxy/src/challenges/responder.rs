@@ -1,4 +1,4 @@
-//! Serves one open socket.
+//! Serves ACME challenges on one HTTP or DNS socket.
 
 use super::dns::{self, Transport};
 use super::http;
@@ -18,9 +18,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::time::sleep;
 
-/// The longest life of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a socket's error, in which open files or memory may become free.
+/// Pause after a socket error, to let file descriptors or memory become free.
 const ERROR_PAUSE: Duration = Duration::from_millis(50);
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 const QUERY_BYTES_MAX: usize = 1_500;
@@ -32,7 +31,7 @@ pub(super) struct Responder {
 }
 
 impl Responder {
-    /// These connections count against the same limit as those of HTTPS.
+    /// Accepts connections and runs `serve` on each. They count against the same limit as HTTPS connections.
     pub(super) async fn accept<F>(self, listener: TcpListener, serve: fn(Self, TcpStream) -> F)
     where
         F: Future<Output = io::Result<()>> + Send + 'static,
@@ -91,7 +90,7 @@ impl Responder {
                 continue;
             };
             if let Some(response) = self.dns_response(&buffer[..length], Transport::Udp) {
-                // The resolver repeats its query.
+                // Ignore a send error, since the resolver retries its query.
                 let _ = socket.send_to(&response, peer).await;
             }
         }

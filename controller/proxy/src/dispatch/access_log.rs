@@ -1,6 +1,6 @@
 //! One log line for each request, written when its response has been sent or has failed.
 //!
-//! Tokens are secrets, so the query is left out, and the first part of a path if it can be one.
+//! Tokens are secrets, so the log omits the query, and the first path segment if it can be a token.
 
 use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
 use crate::metrics::Metrics;
@@ -14,17 +14,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Longest id that is taken over from a request, in bytes.
+/// Maximum length of a request id that is adopted from a request header.
 const ID_BYTES_MAX: usize = 64;
-/// The most of a request's method and of its path that is logged.
+/// Maximum bytes of a request's method and of its path to log.
 const METHOD_BYTES_MAX: usize = 32;
 const PATH_BYTES_MAX: usize = 1024;
-/// Status of a request whose client has gone before the response. nginx logs the same.
+/// The status logged if the client disconnects before the response, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// The id of a request: in its log line, for the backend, and in the response.
-///
-/// A proxy in front of this one may have given it.
+/// Returns the id for a request's log line and headers: `given` if it is valid, or else a new one.
 pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let is_sound = |id: &&HeaderValue| {
@@ -34,13 +32,13 @@ pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
     if let Some(id) = given.filter(is_sound) {
         return id.clone();
     }
-    // Random at the first request, so that ids of two proxies differ.
+    // Seed the counter randomly at the first request, so that the ids of two proxies differ.
     let _ = NEXT.compare_exchange(0, rand::random::<u64>() | 1, Ordering::Relaxed, Ordering::Relaxed);
     let id = format!("{:016x}", NEXT.fetch_add(1, Ordering::Relaxed));
     HeaderValue::try_from(id).unwrap_or_else(|_| HeaderValue::from_static("0"))
 }
 
-/// What is known of a request. Dropping it writes the line.
+/// The access log entry of a request. Dropping it writes the line.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) id: HeaderValue,
@@ -75,7 +73,7 @@ impl Record {
         }
     }
 
-    /// The head of the response is known.
+    /// Records the response's status and latency.
     pub(crate) fn answered(&mut self, status: StatusCode) {
         self.status = Some(status);
         self.metrics.answered(status, self.begun.elapsed());
@@ -115,14 +113,14 @@ fn beginning(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// The path without its first part.
+/// Strips the first segment from `path`.
 fn without_token(path: &str) -> &str {
-    // `//TOKEN/path` comes from a base URL with a `/` too many.
+    // Skip extra slashes: `//TOKEN/path` results from a base URL with a trailing `/`.
     let rest = path.trim_start_matches('/');
     rest.find('/').map_or("/", |slash| &rest[slash..])
 }
 
-/// The path at a key's host, where a token can be only by mistake: as `/TOKEN/`, or behind an encoded `?`.
+/// Redacts a path at a key's host, where a token can appear by mistake as `/TOKEN/` or after an encoded `?`.
 fn key_path(path: &str) -> &str {
     let path = path.split(PARAMETER).next().unwrap_or_default();
     let first = path.split('/').find(|part| !part.is_empty()).unwrap_or_default();

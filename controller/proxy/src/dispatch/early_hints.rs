@@ -1,13 +1,12 @@
-//! `103 Early Hints`. The HTTP library cannot send them, so their links are added to the final response.
+//! `103 Early Hints`. hyper cannot send them, so their links are added to the final response.
 
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Request, StatusCode};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Most `Link` headers that are kept for one request.
+/// Maximum number of `Link` headers kept for one request.
 const LINKS_MAX: usize = 32;
-/// Most bytes in each of them.
 const LINK_BYTES_MAX: usize = 2 * 1024;
 
 /// The `Link` headers that a backend has sent ahead of its response.
@@ -24,7 +23,7 @@ impl EarlyHints {
                     && links.len() < LINKS_MAX
                     && link.len() <= LINK_BYTES_MAX
                 {
-                    // A clone would keep the whole read buffer alive.
+                    // Copy the bytes, since cloning the header would keep the whole read buffer alive.
                     links.extend(HeaderValue::from_bytes(link.as_bytes()));
                 }
             }
@@ -32,7 +31,7 @@ impl EarlyHints {
         collected
     }
 
-    /// Adds those that the response does not repeat.
+    /// Adds the collected links that `headers` does not already have.
     pub(crate) fn add_to(self, headers: &mut HeaderMap) {
         for link in self.0.lock().drain(..) {
             if !headers.get_all(header::LINK).iter().any(|own| *own == link) {

@@ -53,7 +53,7 @@ impl Proxy {
         } else if let Some(host) =
             named_host::candidate(&parts, &self.cluster).filter(|host| !self.is_alias(host))
         {
-            // Boxed, or the future of every other request would be as large.
+            // Box the lookup, or it would enlarge the future of every other request.
             Box::pin(named_host::find(&self, &parts, &host, hold)).await
         } else {
             Ok(NamedHost::Unknown)
@@ -64,7 +64,7 @@ impl Proxy {
         let answered = match named {
             Ok(NamedHost::Unknown) => {
                 let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
-                // The path is tried first, since a token may be valid under a host that looks foreign.
+                // Try the path's token first, since it may be valid under a host that looks foreign.
                 self.try_answer(parts, body, from, hold, &mut record).await.map_err(|own| match own {
                     Own::BadRequest(Refusal::NoToken) | Own::Unknown if is_foreign => Own::UnknownHost,
                     own => own,
@@ -80,8 +80,9 @@ impl Proxy {
             self.undelivered.responded(&record.key_id, backend, answered.as_ref().err().copied());
         }
         let mut response = answered.unwrap_or_else(|own| {
-            // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page
-            // that reloads itself would silently drop the form.
+            // Send a refused form an HTML page, since for plain text the browser would fetch the favicon and
+            // start the key. The exception is 503, whose page reloads itself and would silently drop the
+            // form.
             let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
             own.response(is_page, for_key).map(Content::own)
         });
@@ -93,12 +94,12 @@ impl Proxy {
         response.map(|content| ResponseBody::new(content, record, counted))
     }
 
-    /// Whether this host is one of the cluster's other names, or a subdomain of one.
+    /// Returns whether `host` is an alias of the cluster, or a subdomain of one.
     fn is_alias(&self, host: &str) -> bool {
         self.aliases.read().iter().any(|alias| belongs_to_cluster(&host_name(host), alias))
     }
 
-    /// Whether this host is a name, and none of the cluster's.
+    /// Returns whether `host` is a DNS name that does not belong to the cluster.
     fn is_foreign(&self, host: &str) -> bool {
         if host == self.cluster {
             return false;
@@ -117,7 +118,7 @@ impl Proxy {
         record: &mut Record,
     ) -> Result<Response<Content>, Own> {
         if let Some(to) = prefix::back_under(&parts) {
-            // This status keeps the method and the body.
+            // Redirect with 307, which preserves the method and the body.
             return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
         }
         if parts.uri.path() == "/ready" {
@@ -154,7 +155,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Forwards a request. If no one listens, it looks the route up again: the backend may have just ended.
+    /// Forwards a request. If the connect fails, looks the route up again, since the backend may have ended.
     async fn forward(
         &self,
         token: &str,

@@ -23,7 +23,7 @@ use hyper::{Method, Request, Response, StatusCode, Uri};
 use std::future::poll_fn;
 use std::sync::Arc;
 
-/// What is kept of a request until its response comes.
+/// The state kept from a forwarded request until its response arrives.
 pub(crate) struct Relay {
     method: Method,
     client: Option<OnUpgrade>,
@@ -31,14 +31,14 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Makes the request for the backend. `prepare` rewrites its headers.
+    /// Builds the request for the backend. `prepare` rewrites its headers.
     pub(crate) fn begin(
         mut parts: Parts,
         body: RequestBody,
         target: PathAndQuery,
         prepare: impl FnOnce(&mut Parts, &RequestBody),
     ) -> (Request<RequestBody>, Self) {
-        // The backend is asked to close a connection on which it gets a body.
+        // Never upgrade a request with a body, since the backend is asked to close that connection.
         let protocol = if body.is_end_stream() { request::upgrade(&parts) } else { None };
         let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
         prepare(&mut parts, &body);
@@ -52,7 +52,7 @@ impl Relay {
         (request, Self { method, client, hints })
     }
 
-    /// Makes the response for the client, once its head may be sent. `token` is the one in the path, if any.
+    /// Builds the client's response, waiting for a save if needed. `token` is the one in the path, if any.
     pub(crate) async fn finish(
         self,
         proxy: &Arc<Proxy>,
@@ -93,7 +93,7 @@ impl Relay {
             let gate = if waits { new_gate(proxy, route) } else { None };
             let pace = if route.saves_always { Pace::Prompt } else { Pace::Batched };
             Response::new(match gate {
-                // Boxed, or the future of every other request would be as large.
+                // Box the wait, or it would enlarge the future of every other request.
                 Some(gate) => Content::Held(Box::new(
                     unless_closed(Box::pin(HeldBody::hold_head(body, *gate, pace))).await?,
                 )),
@@ -106,13 +106,13 @@ impl Relay {
     }
 }
 
-/// Absent if nothing waits for this backend's saves.
+/// Returns a gate that holds responses until a save, or `None` if the route needs none.
 fn new_gate<T>(proxy: &Proxy, route: &Route) -> Option<Box<Gate<T>>> {
     let writer = route.writer.clone()?;
     Some(Box::new(Gate::new(proxy.saves.clone(), writer, route.backend.clone())))
 }
 
-/// Gives up the wait of a head if its token is revoked.
+/// Awaits a `held` response head, but fails if the request's token is revoked.
 async fn unless_closed<T>(held: impl Future<Output = Result<T, Own>>) -> Result<T, Own> {
     tokio::select! {
         held = held => held,

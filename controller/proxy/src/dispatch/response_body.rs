@@ -15,11 +15,11 @@ use std::task::{Context, Poll, ready};
 pub(crate) struct ResponseBody<C> {
     content: Content,
     record: Record,
-    /// Counts the request on its connection, until this is dropped.
+    /// A guard that counts the request as active on its connection.
     _counted: C,
 }
 
-/// What a response holds.
+/// The source of a response's body.
 pub(crate) enum Content {
     Own(Option<Bytes>),
     Backend(BackendBody),
@@ -27,7 +27,7 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    /// A text of the proxy's own.
+    /// Creates a body that the proxy generated itself.
     pub(crate) fn own(text: impl Into<Bytes>) -> Self {
         Self::Own(Some(text.into()).filter(|text| !text.is_empty()))
     }
@@ -36,9 +36,9 @@ impl Content {
 #[derive(Debug)]
 pub(crate) struct BackendBody {
     incoming: Incoming,
-    /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
+    /// An error to report at the next poll. On an error hyper drops all unsent data, even the head.
     error: Option<hyper::Error>,
-    /// Returned to the backend at the end of the body, if it can take another request.
+    /// The backend connection to return to the pool at the end of the body, if it is reusable.
     connection: Option<Connection>,
     backend: InUse,
 }
@@ -52,8 +52,8 @@ impl BackendBody {
         body
     }
 
-    /// At the end of the body, since the response may still wait for a save. A connection that is dropped before that is closed,
-    /// which tells the backend that no one reads the rest.
+    /// Returns the connection to the pool when the body ends, without waiting for a save. A connection
+    /// dropped earlier is closed, which tells the backend that nobody is reading.
     fn return_connection(&mut self) {
         if let Some(connection) = self.connection.take() {
             self.backend.return_connection(connection);
@@ -105,7 +105,7 @@ impl<C> ResponseBody<C> {
         Self { content, record, _counted: counted }
     }
 
-    /// Whether it waits for saves, and its length is not known.
+    /// Returns whether the body waits for saves and has an unknown length.
     pub(crate) fn is_held_stream(&self) -> bool {
         matches!(&self.content, Content::Held(body) if body.size_hint().exact().is_none())
     }

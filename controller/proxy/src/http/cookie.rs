@@ -1,16 +1,16 @@
-//! The proxy's cookies at a key's origin, which backends neither see nor set. No IO in here.
+//! The proxy's cookies at a key's origin, which backends can neither see nor set.
 
 use crate::http::headers::{mentions, remove_values};
 use hyper::header::{self, HeaderMap, HeaderValue};
 
-/// Holds the token. With this prefix, browsers accept it only from the host itself, and not from a sibling. The other names begin
-/// with this one, so that [`hide`] and [`protect`] cover them.
+/// The cookie with the token. The `__Host-` prefix keeps sibling hosts from setting it. The other cookies'
+/// names begin with this one, so that [`hide`] and [`protect`] cover them.
 pub(crate) const TOKEN: &str = "__Host-holdfast";
-/// Holds a hash of the last user, whose tabs can outlive the token.
+/// The cookie with a hash of the last user, whose tabs can outlive the token.
 pub(crate) const USER: &str = "__Host-holdfast-user";
-/// The script of the proxy's page sets it for a few seconds.
+/// A cookie that the script of the proxy's page sets for a few seconds.
 pub(crate) const PAGE: &str = "__Host-holdfast-page";
-/// Browsers keep no cookie for longer.
+/// The longest cookie lifetime that browsers honour.
 pub(crate) const AGE_S_MAX: u64 = 400 * 24 * 60 * 60;
 
 /// Where a browser keeps a cookie. No request gets both kinds, so they can share a name.
@@ -18,24 +18,23 @@ pub(crate) const AGE_S_MAX: u64 = 400 * 24 * 60 * 60;
 pub(crate) enum Jar {
     /// For tabs and same-site frames.
     Lax,
-    /// For the frames under one other site, also where third-party cookies are blocked.
+    /// For frames under one other site, even where third-party cookies are blocked.
     Partitioned,
 }
 
-/// Other cookies may hold any bytes.
+/// Returns the `NAME=VALUE` pairs of all `Cookie` headers, as bytes since they need not be UTF-8.
 pub(super) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let lines = headers.get_all(header::COOKIE).iter();
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// A cookie's value. Of two, one was planted, so neither counts.
+/// Returns the value of the cookie `name`. Returns `None` for duplicates, since one of them must be injected.
 pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     let value = values.next()?;
     if values.next().is_none() { str::from_utf8(value).ok() } else { None }
 }
 
-/// Adds a `Set-Cookie` header.
 pub(crate) fn set(headers: &mut HeaderMap, name: &str, value: &str, age_s: u64, jar: Jar) {
     let same_site = if jar == Jar::Lax { "Lax" } else { "None; Partitioned" };
     let line = format!("{name}={value}; Max-Age={age_s}; Path=/; Secure; HttpOnly; SameSite={same_site}");
@@ -44,7 +43,7 @@ pub(crate) fn set(headers: &mut HeaderMap, name: &str, value: &str, age_s: u64, 
     }
 }
 
-/// Removes them from a request.
+/// Removes the proxy's cookies from a request.
 pub(crate) fn hide(headers: &mut HeaderMap) {
     let others = pairs(headers).filter(|pair| !mentions(pair, TOKEN)).collect::<Vec<_>>().join(&b"; "[..]);
     match HeaderValue::from_bytes(&others) {
@@ -53,8 +52,8 @@ pub(crate) fn hide(headers: &mut HeaderMap) {
     };
 }
 
-/// Removes what could set them from a response's headers or trailers. The name counts anywhere, because browsers send the value
-/// of a nameless cookie as if it were a pair.
+/// Removes every `Set-Cookie` that could set a proxy cookie. The name is matched anywhere in the line,
+/// because browsers send the value of a nameless cookie as if it were a pair.
 pub(crate) fn protect(headers: &mut HeaderMap) {
     remove_values(headers, "set-cookie", |value| mentions(value, TOKEN));
 }

@@ -1,4 +1,4 @@
-//! Keeps the cookies that a backend sets from reaching other keys. No IO in here.
+//! Keeps the cookies that a backend sets from reaching other keys.
 //!
 //! Every cookie loses its `Domain`, which would cover the hosts of other keys. That is enough at a key's own host.
 //!
@@ -11,12 +11,12 @@ use holdfast_api::key_url::is_label;
 use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use std::collections::HashSet;
 
-/// Begins the stored value of a cookie that scripts may read. The name cannot say so, because applications delete a cookie
-/// without repeating its `HttpOnly`.
+/// Prefixes the stored value of a cookie that scripts may read. It can't be in the name, because applications
+/// delete a cookie without repeating its `HttpOnly`.
 const FOR_SCRIPTS: &str = "script~";
-/// Browsers ignore a longer `Path`.
+/// The longest `Path` attribute that browsers honour.
 const PATH_BYTES_MAX: usize = 1024;
-/// Most copies for scripts that one response sets again.
+/// Maximum number of script-readable cookie copies that one response recreates.
 const MISSING_COPIES_MAX: usize = 32;
 
 /// The value of a `Set-Cookie` header.
@@ -33,7 +33,6 @@ impl<'a> SetCookie<'a> {
         Self { name, value, attributes: parts.collect() }
     }
 
-    /// Returns the values of all attributes with this name.
     fn values(&self, name: &str) -> impl Iterator<Item = &'a str> {
         let attributes = self.attributes.iter().map(|attribute| split_attribute(attribute));
         attributes.filter(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value)
@@ -43,15 +42,15 @@ impl<'a> SetCookie<'a> {
         self.values(name).next().is_some()
     }
 
-    /// Returns all other attributes, each after `; `.
+    /// Formats all attributes except `names`, each preceded by `; `.
     fn without(&self, names: &[&str]) -> String {
         let is_named =
             |attribute| names.iter().any(|name| split_attribute(attribute).0.eq_ignore_ascii_case(name));
         self.attributes.iter().filter(|it| !is_named(it)).flat_map(|attribute| ["; ", attribute]).collect()
     }
 
-    /// Deletes the cookie from the scope that the backend has asked for. A script or an older proxy may have stored one there,
-    /// which would outlive a logout.
+    /// Returns a `Set-Cookie` value that deletes the cookie in the scope that the backend asked for. A script
+    /// or an older proxy may have stored one there, which would outlive a logout.
     fn deletion(&self) -> String {
         format!("{}=; Max-Age=0{}", self.name, self.without(&["max-age", "expires"]))
     }
@@ -92,7 +91,7 @@ impl<'a> KeyCookies<'a> {
                 (None, _) => passed.push(pair.clone()),
                 (Some((_, owner)), _) if owner != key_id => {}
                 (Some((name, _)), None) => passed.push(format!("{name}={value}")),
-                // The backend must get the value that its scripts see.
+                // Prefer the script-readable copy, so that the backend gets the value that its scripts see.
                 (Some((name, _)), Some(_)) if names.contains(name) => {}
                 (Some((name, _)), Some(value)) => {
                     passed.push(format!("{name}={value}"));
@@ -108,7 +107,7 @@ impl<'a> KeyCookies<'a> {
         Self { key_id, token, is_bare_token: path.rfind('/') == Some(0), missing_copies }
     }
 
-    /// Rewrites the cookies of the response, whose other paths must have the prefix already.
+    /// Scopes the response's cookies to this key. Paths other than `/` must already have the token prefix.
     pub(crate) fn confine(&self, headers: &mut HeaderMap) {
         let copies = self.missing_copies.iter().filter_map(|pair| self.copy_for_scripts(pair, ""));
         rewrite(headers, copies.collect(), |cookie| {
@@ -136,7 +135,7 @@ impl<'a> KeyCookies<'a> {
     }
 }
 
-/// Sets the cookies in `lines`, and then the response's own, each of which `replace` may replace.
+/// Sets the cookies in `lines`, followed by the response's own, each mapped through `replace`.
 fn rewrite(
     headers: &mut HeaderMap,
     mut lines: Vec<String>,

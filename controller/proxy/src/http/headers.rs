@@ -1,14 +1,14 @@
-//! The headers that are not passed on. [`crate::http::request`] says why.
+//! The headers that the proxy does not forward. [`crate::http::request`] explains why.
 
 use holdfast_api::headers::remove_connection_headers;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Names the reason of a refusal by the proxy, for programs.
+/// The header with the machine-readable reason for a refusal by the proxy.
 pub(crate) const ERROR: &str = "x-holdfast-error";
 
-/// Whether a backend could take the name for one that only the proxy may set or read.
+/// Returns whether a backend could mistake `name` for a header that only the proxy may set or read.
 fn is_reserved(name: &HeaderName) -> bool {
-    /// How such names begin, without `-`.
+    /// Prefixes of the reserved header names, without separators.
     const RESERVED: [&[u8]; 10] = [
         b"xholdfasttoken",
         b"xholdfastwake",
@@ -37,7 +37,7 @@ pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes hop-by-hop headers except `Trailer`, since the HTTP library sends only the trailers named there.
+/// Removes hop-by-hop headers except `Trailer`, since hyper sends only the trailers named there.
 pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
     let trailers: Vec<HeaderValue> = headers.get_all(header::TRAILER).iter().cloned().collect();
     remove_connection_headers(headers);
@@ -46,12 +46,12 @@ pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
     }
 }
 
-/// Whether the value contains the word, in any case.
+/// Returns whether `value` contains `word`, ignoring case.
 pub(crate) fn mentions(value: &[u8], word: &str) -> bool {
     value.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// Removes some of a header's lines, and keeps the others in their order.
+/// Removes the values of the header `name` that match `is_removed`, and keeps the others in order.
 pub(crate) fn remove_values(headers: &mut HeaderMap, name: &'static str, is_removed: impl Fn(&[u8]) -> bool) {
     let kept: Vec<_> =
         headers.get_all(name).iter().filter(|value| !is_removed(value.as_bytes())).cloned().collect();

@@ -1,18 +1,18 @@
-//! Keeps a redirect from leading past the proxy, to a backend's own port. No IO in here.
+//! Rewrites redirects that would bypass the proxy by pointing at a backend's own port.
 
 use holdfast_api::drone::CONTAINER_PORT;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use std::net::SocketAddr;
 
-/// The authority of an `http://`, `https://` or `//` URL, and what follows it.
+/// Splits an `http://`, `https://` or `//` URL into its authority and the rest.
 pub(crate) fn split_authority(url: &str) -> Option<(&str, &str)> {
     let (scheme, rest) = url.split_once("//")?;
     let is_web = ["", "http:", "https:"].iter().any(|web| scheme.eq_ignore_ascii_case(web));
     is_web.then(|| rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len())))
 }
 
-/// If a URL names the backend's own port, returns what follows that. nginx, for one, joins the port to the
-/// name in `host`, which the client has sent.
+/// Returns the path of `url` if it points at the backend's own port. nginx, for example, builds such URLs
+/// from the client's `host` and its own port.
 pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: SocketAddr) -> Option<&'a str> {
     let (authority, path) = split_authority(url)?;
     let (name, port) = authority.rsplit_once(':')?;
@@ -23,13 +23,13 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
     let is_local =
         ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"].iter().any(|own| own.eq_ignore_ascii_case(name));
     let is_published = authority.parse() == Ok(backend) || (port == backend.port() && (is_asked || is_local));
-    // That port is common. With `https` it is a proxy's, and on `localhost` it may be another program's,
-    // which waits for a sign-in.
+    // Match the container port narrowly, since 8080 is common: with `https` it is a proxy's, and on
+    // `localhost` it may be another program's sign-in callback.
     let is_in_container = port == CONTAINER_PORT && is_asked && !is_local && url.starts_with("http:");
     (is_published || is_in_container).then_some(path)
 }
 
-/// Points a `Location` with the backend's own port at `host`. Without a scheme, the client keeps its own.
+/// Rewrites a `Location` with the backend's own port to `//host`, so that the client keeps its scheme.
 pub(crate) fn keep_on_proxy(headers: &mut HeaderMap, host: &HeaderValue, backend: SocketAddr) {
     let corrected = |location: &HeaderValue| {
         let path = path_at_backend(str::from_utf8(location.as_bytes()).ok()?, host, backend)?;

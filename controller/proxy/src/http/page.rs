@@ -1,11 +1,11 @@
-//! The page that a person sees in place of a backend's.
+//! The HTML status page that the proxy shows instead of a backend's response.
 
 const PAGE: &str = include_str!("page.html");
 
-/// Drawn inside a ring.
+/// The icon on a status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sign {
-    /// Something is in progress. The page loads itself again after so many seconds.
+    /// A spinner. The page reloads itself after `reload_after_s` seconds.
     Turning {
         reload_after_s: &'static str,
     },
@@ -14,22 +14,22 @@ pub(crate) enum Sign {
     Blank,
 }
 
-/// Makes a text safe between the tags of a page's advice.
+/// Escapes `text` for use between HTML tags, but not in an attribute.
 pub(crate) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
-/// The page. Its texts are HTML.
+/// Renders a status page. `title` and `advice` are HTML.
 pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
     page_with_form(title, advice, sign, "")
 }
 
-/// The same with more HTML below the advice. Only the advice may contain a caller's text.
+/// Renders a status page with the HTML `form` below the advice. Only `advice` may contain a user's text.
 pub(crate) fn page_with_form(title: &str, advice: &str, sign: Sign, form: &str) -> String {
     let (sign, reload) = match sign {
         Sign::Turning { reload_after_s } => (
             r#"<circle class="turning" cx="24" cy="24" r="20"/>"#,
-            // At an address with a fragment, a refresh only scrolls.
+            // Reload by script, since at a URL with a fragment a meta refresh only scrolls.
             format!(
                 r#"
 <script>onload = () => setTimeout(() => location.reload(), {reload_after_s} * 1000)</script>

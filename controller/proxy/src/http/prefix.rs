@@ -1,4 +1,4 @@
-//! Keeps a browser under `/TOKEN/` when its backend believes that it is served at `/`. No IO in here.
+//! Keeps a browser under `/TOKEN/` when its backend believes that it is served at `/`.
 //!
 //! URLs in response headers get the prefix. Bodies are never rewritten, so a page can still ask for `/app.js`; that request is
 //! redirected to the prefix in its `Referer`.
@@ -13,21 +13,21 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use std::net::SocketAddr;
 
-/// No issued token is shorter: it holds a nonce, a tag and a secret.
+/// The minimum length of an issued token, which holds a nonce, a tag and a secret.
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
-/// No static token is shorter: it holds a secret.
+/// The minimum length of a static token, which holds a secret.
 pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;
 /// Limits the growth of a response's headers. Tokens are long, and a backend can send thousands of links.
 const GROWTH_BYTES_MAX: usize = 64 * 1024;
 
-/// Goes by shape alone, because asking a controller would delay each link and fail during an outage.
+/// Guesses from its shape whether `segment` is a token. A lookup would delay each link and fail in outages.
 fn looks_like_token(segment: &str) -> bool {
     let is_static = segment.starts_with(STATIC_TOKEN);
     segment.len() >= if is_static { STATIC_TOKEN_BYTES_MIN } else { ISSUED_TOKEN_BYTES_MIN }
         && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
 }
 
-/// The first segment of a path, which may be followed by a query or a fragment.
+/// Returns the first segment of `path`, without any query or fragment.
 fn first_segment(path: &str) -> &str {
     path.strip_prefix('/').and_then(|path| path.split(['/', '?', '#']).next()).unwrap_or_default()
 }
@@ -39,7 +39,7 @@ fn is_same_host(one: &str, other: &str) -> bool {
     without_default_port(one).eq_ignore_ascii_case(without_default_port(other))
 }
 
-/// Where to redirect a request that has no token but comes from a page of the same origin that has one.
+/// Returns the redirect target for a request that has no token, but whose same-origin `Referer` has one.
 ///
 /// Unlike forwarding, a redirect keeps the token in the URL, and so in the `Referer` of later requests.
 pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
@@ -50,7 +50,7 @@ pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
     }
     let (authority, path) = split_authority(referer.to_str().ok()?)?;
     let token = first_segment(path);
-    // A request that another site has redirected here can still carry the page's `Referer`.
+    // Check `Sec-Fetch-Site` too: a request redirected by another site can still carry the page's `Referer`.
     let is_same_origin = parts.headers.get("sec-fetch-site").is_none_or(|site| site == "same-origin")
         && is_same_host(authority, request::host(parts).ok()?.to_str().ok()?);
     (is_same_origin && looks_like_token(token))
@@ -102,14 +102,14 @@ impl<'a> Prefix<'a> {
         }
     }
 
-    /// The URL under the prefix, or `None` if it is right as it is.
+    /// Returns `url` with the token prefix, or `None` if it needs no change.
     fn url(&mut self, url: &str) -> Option<String> {
         let (origin, path) = match split_authority(url) {
             None => ("", url.starts_with('/').then_some(url)?),
             Some((_, path)) if path_at_backend(url, self.host, self.backend).is_some() => ("", path),
             Some((authority, path)) if is_same_host(authority, self.host.to_str().ok()?) => {
-                // Many backends write `http:` whatever the client uses. That would send the token in the clear, also if TLS
-                // ends in front of this proxy. Without an origin the client keeps its own scheme.
+                // Drop an `http:` origin, so that the client keeps its own scheme. Many backends write
+                // `http:` even for TLS clients, which would send the token in the clear.
                 let is_http = url.get(..5).is_some_and(|scheme| scheme.eq_ignore_ascii_case("http:"));
                 let keeps_origin = !is_http || (!self.is_tls && self.has_token(path));
                 (if keeps_origin { url.strip_suffix(path).unwrap_or_default() } else { "" }, path)
@@ -123,12 +123,12 @@ impl<'a> Prefix<'a> {
         Some(format!("{origin}/{}/{}", self.token, path.strip_prefix('/').unwrap_or(path)))
     }
 
-    /// Whether the backend has added the prefix itself, or sends the client to another backend.
+    /// Returns whether `path` already begins with this token, or with another backend's.
     fn has_token(&self, path: &str) -> bool {
         first_segment(path) == self.token || looks_like_token(first_segment(path))
     }
 
-    /// `5; url=/next`, where `url=` and quotes around the URL are optional.
+    /// Rewrites a `Refresh` header such as `5; url=/next`, where `url=` and quotes are optional.
     fn refresh(&mut self, value: &str) -> Option<String> {
         let (seconds, rest) = value.split_once([';', ','])?;
         let named = rest.split_once('=').filter(|(name, _)| name.trim().eq_ignore_ascii_case("url"));
@@ -136,7 +136,7 @@ impl<'a> Prefix<'a> {
         Some(format!("{seconds}; url={}", self.url(url)?))
     }
 
-    /// `</a.css>; rel=preload, </page/2>; rel=next`
+    /// Rewrites a `Link` header such as `</a.css>; rel=preload, </page/2>; rel=next`.
     fn links(&mut self, value: &str) -> Option<String> {
         let rewrite = |link: &str| {
             let found = link.strip_suffix('>').and_then(|link| link.rsplit_once('<'));
@@ -146,7 +146,7 @@ impl<'a> Prefix<'a> {
         Some(value.split_inclusive('>').map(rewrite).collect())
     }
 
-    /// Lets the page's own origin see its path, which [`back_under`] needs. Other origins learn nothing new.
+    /// Relaxes `Referrer-Policy` so that same-origin requests carry the path, which [`back_under`] needs.
     fn referrer_policy(&mut self, value: &str) -> Option<String> {
         let policies = value.split(',').map(|policy| match policy.trim() {
             "no-referrer" => "same-origin",
@@ -154,11 +154,12 @@ impl<'a> Prefix<'a> {
             "strict-origin" => "strict-origin-when-cross-origin",
             other => other,
         });
-        // A backend with a static token knows its prefix.
+        // Leave the policy alone for a static token, since that backend knows its prefix.
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// Leaves `Path=/` to [`crate::http::cookie_scope`], since such a cookie must outlive the token.
+    /// Prefixes a cookie's `Path`. `Path=/` is left to [`crate::http::cookie_scope`], as it must outlive the
+    /// token.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

@@ -1,10 +1,10 @@
-//! What the proxy reads from the head of a request, and what it makes of it for the backend. No IO in here.
+//! Parses a client's request head, and rewrites it for the backend.
 //!
-//! Backends trust the `x-verified-…` headers, so everything by which a client could forge one is removed:
+//! Backends trust the `x-verified-…` headers, so the proxy removes every means of forging one:
 //!
 //! - the same names with other characters in place of `-`: CGI and WSGI make the same variable of `x_verified_username`;
-//! - headers that belong to one connection only, and `Transfer-Encoding` and `Content-Length`, which are written again, so that
-//!   the backend cannot see another end of the request than the proxy;
+//! - hop-by-hop headers, and `Transfer-Encoding` and `Content-Length`, which are regenerated so that the
+//!   backend and the proxy agree on where the request ends;
 //! - an upgrade to another version of HTTP, in which a client could send requests past the proxy.
 //!
 //! A backend could mistake an unread body for the next request: see [`crate::backend::forward`].
@@ -22,11 +22,10 @@ pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarde
 const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const VERIFIED_PATH: HeaderName = HeaderName::from_static("x-verified-path");
-/// Carries the id of a request, both ways.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// A static token begins with this.
+/// The prefix of a static token.
 pub(crate) const STATIC_TOKEN: &str = "s.";
-/// A DNS name with a final dot and a port. The host is read again for each URL in a response's headers.
+/// Maximum length of a host: a DNS name with a trailing dot and a port. It bounds the cost of rewriting URLs.
 const HOST_BYTES_MAX: usize = 260;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -65,11 +64,11 @@ pub(crate) fn split_target(uri: &Uri) -> Result<(&str, PathAndQuery), Refusal> {
     Ok((token, target))
 }
 
-/// Longest token; controllers read none that is longer.
+/// Maximum length of a token, the same as in the controllers.
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 
-/// Refuses the script of a service worker at `/TOKEN`. It would control everything below the directory of its path, which is
-/// `/`: a backend could read all other tokens that this browser uses.
+/// Refuses a service worker script at `/TOKEN`. Its scope would be `/`, so a backend could read all other
+/// tokens that this browser uses.
 pub(crate) fn check_service_worker(parts: &Parts) -> Result<(), Refusal> {
     let is_in_root = parts.uri.path().rfind('/') == Some(0);
     if is_in_root && parts.headers.contains_key("service-worker") {
@@ -78,8 +77,8 @@ pub(crate) fn check_service_worker(parts: &Parts) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether `..` leads above the beginning of the path, also if its dots are encoded. Backends differ in whether they decode
-/// before they split the path, and in whether a backslash separates, so each reading is checked.
+/// Returns whether `..` segments, even encoded ones, escape the root of `path`. Backends differ in whether
+/// they decode before splitting and whether a backslash separates, so every interpretation is checked.
 pub(crate) fn leads_above_root(path: &str) -> bool {
     if !path.contains('%') && !path.contains("..") {
         return false;
@@ -98,15 +97,15 @@ fn climbs_out<'a>(mut segments: impl Iterator<Item = &'a str>) -> bool {
     depth.is_none()
 }
 
-/// The host that [`host`] returns unless it refuses the request.
+/// Returns the request's host like [`host`], but without validating it.
 pub(crate) fn named_host(parts: &Parts) -> Option<&str> {
     parts.uri.authority().map(Authority::as_str).or_else(|| parts.headers.get(header::HOST)?.to_str().ok())
 }
 
-/// The host that the request is for: `:authority`, the authority of an absolute target, or `Host`. If there are two they must
-/// be the same, since the backend sees only one.
+/// Validates and returns the request's host: `:authority`, the authority of an absolute target, or `Host`. If
+/// there are two they must match, since the backend sees only one.
 pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
-    // A backend that answers TRACE would show its client the verified headers.
+    // Refuse TRACE, since the backend would echo the verified headers to the client.
     if parts.method == Method::CONNECT || parts.method == Method::TRACE {
         return Err(Refusal::Method);
     }
@@ -120,13 +119,13 @@ pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
         (Some(target), None, _) => HeaderValue::from_str(target).ok(),
         (None, named, _) => named.cloned(),
     };
-    // Backends write it into pages and redirects.
+    // Allow only plain characters in the host, since backends write it into pages and redirects.
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:[]".contains(byte);
     host.filter(|host| (1..=HOST_BYTES_MAX).contains(&host.len()) && host.as_bytes().iter().all(is_plain))
         .ok_or(Refusal::Host)
 }
 
-/// Whether the request has this header once, with this value.
+/// Returns whether the request has the header `name` exactly once, with `value`.
 pub(crate) fn has(parts: &Parts, name: &str, value: &str) -> bool {
     parts.headers.get_all(name).iter().eq([value])
 }
@@ -138,7 +137,7 @@ pub(crate) fn is_rewritten_navigation(parts: &Parts) -> bool {
         && has(parts, "upgrade-insecure-requests", "1")
 }
 
-/// Whether a person sees the response in place of a page: a browser that goes to an address.
+/// Returns whether the request is a browser's `GET` navigation, so that a person sees the response.
 pub(crate) fn is_navigation(parts: &Parts) -> bool {
     let contains = |name: &str, text: &str| {
         parts.headers.get_all(name).iter().any(|value| value.to_str().is_ok_and(|value| value.contains(text)))
@@ -149,7 +148,7 @@ pub(crate) fn is_navigation(parts: &Parts) -> bool {
     parts.method == Method::GET && mode_fits && contains("accept", "text/html")
 }
 
-/// The protocol to which the client wants to change the connection, if the backend may be asked.
+/// Returns the protocol that the client wants to upgrade to, unless it is another version of HTTP.
 pub(crate) fn upgrade(parts: &Parts) -> Option<HeaderValue> {
     if parts.version != Version::HTTP_11
         || !connection_options(&parts.headers).any(|option| option == "upgrade")
@@ -162,20 +161,21 @@ pub(crate) fn upgrade(parts: &Parts) -> Option<HeaderValue> {
     (!names.split(',').any(|name| is_http(name.trim()))).then(|| protocol.clone())
 }
 
-/// Tells the backend where the body ends, in the cases in which the HTTP library does not.
+/// Sets the body framing headers in the cases where hyper does not.
 fn frame(headers: &mut HeaderMap, had_length: bool, body: &impl Body) {
     if body.is_end_stream() {
-        // Some servers refuse a POST without it.
+        // Keep `Content-Length: 0`, since some servers refuse a POST without it.
         if had_length {
             headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
     } else if body.size_hint().exact().is_none() || headers.contains_key(header::TRAILER) {
-        // The library would send no body with a GET of unknown length, and no trailers after a body of known length.
+        // Force chunking, or hyper would drop a GET's body of unknown length, and trailers after a known
+        // length.
         headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
 }
 
-/// HTTP/2 allows a header for each cookie, HTTP/1.1 only one for all.
+/// Joins the `Cookie` headers, since HTTP/2 allows several but HTTP/1.1 only one.
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
@@ -185,14 +185,14 @@ fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Where a request came from.
+/// The client address and scheme of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Origin {
     pub(crate) peer: IpAddr,
     pub(crate) is_tls: bool,
 }
 
-/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any, and
+/// Rewrites a client's request headers for the backend. `token` is the one in the path, if any, and
 /// `verified` are the headers of its route.
 pub(crate) fn prepare(
     parts: &mut Parts,
@@ -209,7 +209,7 @@ pub(crate) fn prepare(
     let takes_trailers =
         headers.get(header::TE).is_some_and(|te| te.to_str().is_ok_and(|te| te.contains("trailers")));
     remove_hop_headers(headers);
-    // The HTTP library answers it.
+    // Do not forward `Expect`, since hyper answers it.
     headers.remove(header::EXPECT);
     remove_reserved(headers);
     frame(headers, had_length, body);
@@ -224,7 +224,7 @@ pub(crate) fn prepare(
     if let Ok(path) = path {
         headers.insert(VERIFIED_PATH, path);
     }
-    // This header names the stripped prefix. With a static token, a backend would add the token twice.
+    // Name the stripped prefix, except for a static token, which the backend would then add twice.
     if let Some(token) = token.filter(|token| !token.starts_with(STATIC_TOKEN))
         && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
     {

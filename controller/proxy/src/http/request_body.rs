@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 /// How long a client may pause while the rest of its body is discarded.
 const DISCARD_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Why the body of a request has no end.
+/// Why a request body could not be read to its end.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("the client sent nothing for {0:?}")]
@@ -26,12 +26,11 @@ pub(crate) enum BodyError {
     Client(#[from] hyper::Error),
 }
 
-/// The body of a request. The default is empty.
 #[derive(Debug, Default)]
 pub(crate) struct RequestBody {
-    /// None once it has ended or failed.
+    /// The client's body; `None` once it has ended or failed.
     incoming: Option<Incoming>,
-    /// How long the client may send nothing.
+    /// The read timeout for each part of the body.
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
@@ -39,12 +38,12 @@ pub(crate) struct RequestBody {
     discards: bool,
     /// Whether the client waits for `100 Continue`, which the first read sends.
     is_withheld: bool,
-    /// Notified when the backend takes a part.
+    /// Notified whenever a part is forwarded to the backend.
     progress: Option<Arc<Notify>>,
 }
 
 impl RequestBody {
-    /// While connections are scarce, a refused upload must not keep its own open.
+    /// Wraps a client's body. If connections `are_scarce`, a refused upload is closed instead of drained.
     pub(crate) fn new(head: &Parts, incoming: Incoming, silence_max: Duration, are_scarce: bool) -> Self {
         Self {
             incoming: Some(incoming),
@@ -57,7 +56,7 @@ impl RequestBody {
         }
     }
 
-    /// Returns what is notified of each part that is passed on; `None` if there is no body.
+    /// Returns a [`Notify`] that fires for each forwarded part, or `None` if there is no body.
     pub(crate) fn watch_progress(&mut self) -> Option<Arc<Notify>> {
         (!self.is_end_stream()).then(|| self.progress.get_or_insert_default().clone())
     }
@@ -98,7 +97,7 @@ impl Body for RequestBody {
         }
         Poll::Ready(frame.map(|frame| {
             let mut frame = frame?;
-            // Some backends merge trailers into the headers.
+            // Remove reserved trailers too, since some backends merge trailers into the headers.
             if let Some(trailers) = frame.trailers_mut() {
                 remove_reserved(trailers);
             }
@@ -116,8 +115,8 @@ impl Body for RequestBody {
 }
 
 impl Drop for RequestBody {
-    /// Discards the rest of a refused upload for a while. Closing a connection with unread data resets it, and a client that is
-    /// still sending would get that error instead of the response. HTTP/2 ends just the stream.
+    /// Drains the rest of a refused upload for a while. Closing a connection with unread data resets it, so a
+    /// client that is still sending would lose the response. HTTP/2 needs no drain.
     fn drop(&mut self) {
         if self.is_end_stream() || !self.discards || self.is_withheld {
             return;

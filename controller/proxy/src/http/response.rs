@@ -1,4 +1,4 @@
-//! Responses: headers that all of them get, and those of the proxy's own.
+//! The proxy's own responses, and the headers that it adds to or removes from backends' responses.
 
 use crate::http::headers::{ERROR, remove_hop_headers};
 use crate::http::page::{Sign, page};
@@ -15,13 +15,13 @@ const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
 pub(crate) const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-/// When the page of a starting backend reloads itself, and when clients should retry.
+/// The seconds until a client should retry, and until a status page reloads itself.
 const RETRY_AFTER_S: &str = "1";
 const OPEN_AGAIN: &str = "Go back to where you found it, and open it again.";
 const KEEPS_TRYING: &str = "This page will keep trying.";
 const RELOAD: &str = "Reload the page to try again.";
 
-/// What the proxy answers itself.
+/// A response that the proxy generates itself, usually an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Own {
     #[error("{0}")]
@@ -152,7 +152,7 @@ impl Own {
         }
     }
 
-    /// The value of `x-holdfast-error`, unless this is no refusal.
+    /// Returns the value of `x-holdfast-error`, or `None` for a success.
     fn code(self) -> Option<&'static str> {
         Some(match self {
             Self::Ready => return None,
@@ -172,7 +172,7 @@ impl Own {
         })
     }
 
-    /// The response: a page for a person, or one line of text.
+    /// Builds the response: an HTML page if `for_person`, and otherwise one line of text.
     pub(crate) fn response(self, for_person: bool, for_key: bool) -> Response<Bytes> {
         let text = if for_person { self.page(for_key) } else { format!("{self}\n") };
         let mut response = own(self.status(), text, if for_person { HTML } else { TEXT });
@@ -195,7 +195,8 @@ impl Own {
     }
 
     fn page(self, for_key: bool) -> String {
-        // The reload is held too, so it does not spin, and a pause would only prolong a take-over.
+        // Reload at once if the request was held: the reload is held too, and a pause would prolong a
+        // take-over.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController
@@ -274,7 +275,7 @@ impl Own {
     }
 }
 
-/// A response of the proxy's own, which is never cached.
+/// Builds an uncacheable response with the given body.
 pub(crate) fn own(status: StatusCode, text: String, content_type: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::from(text));
     *response.status_mut() = status;
@@ -283,7 +284,7 @@ pub(crate) fn own(status: StatusCode, text: String, content_type: HeaderValue) -
     response
 }
 
-/// A redirect. It must not be cached, since the same URL leads elsewhere with another `Referer`.
+/// Builds a redirect. It must not be cached, since the same URL leads elsewhere with another `Referer`.
 pub(crate) fn redirect(status: StatusCode, to: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
     *response.status_mut() = status;
@@ -292,7 +293,7 @@ pub(crate) fn redirect(status: StatusCode, to: HeaderValue) -> Response<Bytes> {
     response
 }
 
-/// Lets other origins read a response, unless the backend says who may.
+/// Adds permissive CORS headers, unless the backend has set its own.
 pub(crate) fn allow_other_origins(headers: &mut HeaderMap) {
     const CORS: [(HeaderName, HeaderValue); 3] = [
         (header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*")),
@@ -305,23 +306,22 @@ pub(crate) fn allow_other_origins(headers: &mut HeaderMap) {
     }
 }
 
-/// Adds what every response gets.
+/// Adds the `Server` and request id headers.
 pub(crate) fn add_general_headers(headers: &mut HeaderMap, id: HeaderValue) {
     headers.entry(header::SERVER).or_insert(SERVER);
     headers.insert(REQUEST_ID, id);
 }
 
-/// Removes headers by which a backend could learn other tokens. Backends under one host share an origin: what one of them says
-/// about the origin applies to the paths of all.
+/// Removes origin-wide headers by which a backend could learn the tokens of other backends on the same host.
 fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: Option<&str>) {
-    /// Where a browser sends reports about each request to this origin, with its URL.
+    /// Headers that make a browser report each request to this origin, including its URL.
     const REPORTS: [&str; 2] = ["nel", "report-to"];
     /// Lets a service worker control more than the directory of its script.
     const WORKER_SCOPE: &str = "service-worker-allowed";
     for name in REPORTS {
         headers.remove(name);
     }
-    // A key has its origin to itself.
+    // Without a path token the key has its own origin, so any service worker scope is safe.
     let Some(token) = token else { return };
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_".contains(&byte);
     let is_own = |scope: &HeaderValue| {
@@ -333,16 +333,16 @@ fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: Option<&str>)
     }
 }
 
-/// Makes the head of a response for the client from that of the backend. For an upgrade, the caller adds the two headers about
-/// the connection again.
+/// Rewrites a backend's response head for the client. For an upgrade, the caller restores the `Connection`
+/// and `Upgrade` headers.
 pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: Option<&str>, backend: &str) {
     let is_empty = !parts.headers.contains_key(header::TRANSFER_ENCODING)
         && parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
     remove_hop_headers(&mut parts.headers);
     parts.headers.remove(ERROR);
     remove_headers_about_the_origin(&mut parts.headers, token);
-    // Without a body it says how long the body would be. Otherwise the HTTP library writes it, so that it is certainly right,
-    // but in HTTP/2 it leaves out a length of 0.
+    // Let hyper write `Content-Length`, except for HEAD and 304, which have no body, and for a length of 0,
+    // which hyper omits in HTTP/2.
     if !is_empty && *request != Method::HEAD && parts.status != StatusCode::NOT_MODIFIED {
         parts.headers.remove(header::CONTENT_LENGTH);
     }

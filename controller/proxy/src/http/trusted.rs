@@ -1,4 +1,4 @@
-//! The load balancers whose `X-Forwarded-For` and `X-Forwarded-Proto` this proxy trusts. No IO in here.
+//! The load balancers whose `X-Forwarded-For` and `X-Forwarded-Proto` this proxy trusts.
 
 use crate::http::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
 use holdfast_api::FieldError;
@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 /// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     let read = || {
-        // `IpNet` would refuse a single address.
+        // Parse by hand, since `IpNet` would refuse a single address.
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
         let single = IpNet::from(address);
@@ -24,7 +24,7 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     })
 }
 
-/// Where a request really comes from, given the other end of its connection.
+/// Returns the real client address and scheme, using the forwarding headers if `from` is a trusted peer.
 pub(crate) fn origin(trusted: &[IpNet], mut from: Origin, headers: &HeaderMap) -> Origin {
     let is_trusted = |address: IpAddr| trusted.iter().any(|network| network.contains(&address));
     if !is_trusted(from.peer) {

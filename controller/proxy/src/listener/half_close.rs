@@ -1,8 +1,8 @@
 //! Distinguishes an HTTP/1.1 client that has half-closed and awaits the response from one that has left.
 //!
-//! Both send a FIN, and only data shows the difference: a client that has left answers it with a reset. Every response begins
-//! with the `H` of `HTTP/`, so that byte is sent ahead. The HTTP library drops a request at the end of its input, and therefore
-//! sees that end only when no response is owed or the client has left.
+//! Both send a FIN, but a client that has left answers data with a reset. Every response begins with the `H`
+//! of `HTTP/`, so that byte is sent early as a probe. hyper drops a request at EOF, so EOF is withheld until
+//! no response is owed or the client has left.
 
 use crate::socket::Socket;
 use holdfast_tls::Stream;
@@ -15,13 +15,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Shortest time between two checks for a reset. The pauses double from here.
+/// The initial interval between checks for a reset. It doubles after each check.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// Longest time between two checks. If the FIN comes during a response, nothing can be sent ahead, and a client counts as gone
-/// once the response has been quiet for this long.
+/// The longest interval between checks. If the FIN comes during a response, no probe can be sent, and the
+/// client counts as gone once the response has been idle for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// The requests on one connection. Each holds a clone of these, which counts it.
+/// Counts the requests on one connection by reference counting: each request holds a clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Requests {
     /// Held until the head of the response is ready.
@@ -35,18 +35,18 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Whether a response is still owed, or being sent.
+    /// Returns whether a response is still pending or being sent.
     pub(crate) fn is_busy(&self) -> bool {
         Self::any(&self.unfinished)
     }
 
-    /// Whether a request holds a clone, beside those of the connection and of its service.
+    /// Returns whether any request holds `count`. The connection and its service hold the first two clones.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2
     }
 }
 
-/// A client's connection.
+/// A client's connection that hides EOF from hyper while a response is owed.
 pub(crate) struct HalfClose {
     stream: Stream<Socket>,
     requests: Requests,
@@ -58,17 +58,17 @@ pub(crate) struct HalfClose {
 }
 
 struct Closed {
-    /// When that was, or when something was last written since.
+    /// When the client closed its side, or the time of the last write after that.
     quiet_since: Instant,
     next_check: Pin<Box<Sleep>>,
-    /// Whether the first byte of a response was sent ahead.
+    /// Whether the first byte of a response was sent early as a probe.
     is_probed: bool,
-    /// Whether the HTTP library has yet to write that byte.
+    /// Whether hyper has yet to write the probe byte, which must then be skipped.
     is_ahead: bool,
 }
 
 impl HalfClose {
-    /// Also returns the counts, which the connection's service must keep.
+    /// Wraps `stream`. Also returns the request counters, which the connection's service must keep.
     pub(crate) fn new(stream: Stream<Socket>) -> (Self, Requests) {
         let requests = Requests::default();
         (Self { stream, requests: requests.clone(), is_flushed: true, resets: false, closed: None }, requests)
@@ -78,7 +78,7 @@ impl HalfClose {
         self.is_flushed && !Requests::any(&self.requests.unfinished)
     }
 
-    /// Notes a write, and returns whether its first byte was already sent.
+    /// Records a write, and returns whether its first byte was already sent as the probe.
     fn begin_write(&mut self) -> bool {
         self.is_flushed = false;
         if !self.resets && self.requests.must_reset.load(Ordering::Relaxed) {
@@ -112,7 +112,7 @@ impl AsyncRead for HalfClose {
             let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
             let is_end = match &read {
                 Ok(()) => room > 0 && buffer.remaining() == room,
-                // A FIN without the closing message of TLS.
+                // Treat a FIN without TLS's `close_notify` as a half-close too.
                 Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
             };
             if !is_end || this.owes_nothing() {
@@ -167,8 +167,8 @@ impl AsyncWrite for HalfClose {
         self.stream.is_write_vectored()
     }
 
-    /// The HTTP library flushes whenever it is polled, after it has written all that it holds. So if a request is unanswered
-    /// here, the next byte is the first of a response.
+    /// Sends the probe byte if needed. hyper flushes only after writing all it has buffered, so if a request
+    /// is unanswered here, the next byte is the first of a response.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if let Some(closed) = &mut this.closed

@@ -1,4 +1,4 @@
-//! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
+//! Accepts client connections up to a limit, and serves HTTP/1.1 and HTTP/2 on them.
 
 mod half_close;
 
@@ -30,36 +30,34 @@ use tokio::sync::{Notify, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Largest head of a request, and most bytes that are read ahead of the backend.
+/// Maximum size of a request head, and of the bytes that are read ahead of the backend.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
-/// Most requests at once on one connection of HTTP/2.
 const STREAMS_MAX: u32 = 100;
-/// Most bytes of one body that a client of HTTP/2 may send ahead of the backend. The proxy holds them.
+/// The HTTP/2 flow control window of one stream, which bounds the body bytes that the proxy buffers.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-/// The same for all bodies of a connection, so that uploads that wait for backends leave room for others.
+/// The HTTP/2 flow control window of a connection. It is large, so that stalled uploads do not block others.
 ///
-/// The HTTP/2 library also derives from it how many small DATA frames it buffers before it ends the connection. Each counts as
-/// 256 bytes less its length, against half of this window. So a stream's window fits in frames of 8 bytes.
+/// It also limits the small DATA frames that h2 buffers: each counts as 256 bytes less its length, against
+/// half of this window. So one stream's window fits even in frames of 8 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Most streams that a client may cancel in one turn of reading, which is more than fit into a turn. Also the most that may be
-/// refused or reset for errors in the life of a connection, as happens when an upload arrives long after its refusal.
+/// Limit on HTTP/2 stream resets. It exceeds the cancellations that fit in one read turn, and also bounds a
+/// connection's lifetime error resets, as for uploads that arrive long after their refusal.
 const RESETS_MAX: usize = 8_192;
-/// Pause after a connection could not be accepted, in which open files may become free.
+/// Pause after a failed accept, to let file descriptors become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// The longest wait for a certificate, which leaves time for the rest of the handshake.
 const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(60);
 /// How long a TLS handshake may take during the wind-down. It allows for a lost packet.
 const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two checks, during the wind-down, whether a connection's response is complete.
+/// How often a draining connection checks whether its response is complete.
 const BUSY_POLL: Duration = Duration::from_millis(200);
-/// How a client of HTTP/2 begins that has not agreed on it by TLS.
+/// The first bytes of an HTTP/2 connection that was not negotiated by TLS.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 /// Serves clients until the proxy is stopping.
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
-    // A restart must not miss the connection that is accepted last.
+    // Hold a drain token while accepting, so that a restart does not miss the last connection.
     let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
     let mut complain = |problem: &dyn std::fmt::Display| {
@@ -86,7 +84,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
             complain(&format_args!("{} are already open", proxy.limits.connections));
             continue;
         }
-        // The socket, its timer and its task all go to the runtime that is entered.
+        // Enter a worker's runtime, so that the socket, its timer and its task all belong to that worker.
         let _worker = proxy.workers.next().enter();
         let stream = match stream.into_std().and_then(TcpStream::from_std) {
             Ok(stream) => Socket::new(stream, &proxy.limits),
@@ -106,7 +104,6 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
     }
 }
 
-/// Why a connection of a client has ended early.
 #[derive(Debug, thiserror::Error)]
 enum ConnectionError {
     #[error("{0}")]
@@ -117,7 +114,7 @@ enum ConnectionError {
     Silent(#[from] Elapsed),
 }
 
-/// A request in flight on a connection, which counts it: from its head to the end of its response.
+/// A guard that counts a request on its connection, from its head to the end of its response.
 #[derive(Debug)]
 struct InFlight(Arc<watch::Sender<usize>>);
 
@@ -134,11 +131,10 @@ impl Drop for InFlight {
     }
 }
 
-/// Completes when no request has been in flight for that long.
+/// Completes when the connection has had no request in flight for `longest`.
 async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
     let mut requests = requests.subscribe();
     loop {
-        // Neither wait fails while the sender is borrowed.
         let _ = requests.wait_for(|count| *count == 0).await;
         if let Err(elapsed) = timeout(longest, requests.changed()).await {
             return elapsed;
@@ -154,7 +150,7 @@ async fn serve_connection(
 ) -> Result<(), ConnectionError> {
     let (is_http2, stream) = if let Some(certificates) = &proxy.certificates {
         let hold = proxy.limits.hold.min(HANDSHAKE_HOLD_MAX);
-        // Boxed, or the future of the connection would be as large for all its life.
+        // Box the handshake, or it would enlarge the connection's future for its whole life.
         let handshake = Box::pin(certificates.accept(socket, hold));
         let stream = tokio::select! {
             accepted = timeout(proxy.limits.head, handshake) => accepted??,
@@ -203,7 +199,7 @@ async fn serve_http1(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    // A response whose head was sent before the wind-down has promised to keep the connection open.
+    // Linger before closing, since a response sent before the drain has promised keep-alive.
     let lingered = async {
         proxy.wind_down.begun.cancelled().await;
         while requests.is_busy() {
@@ -227,7 +223,7 @@ async fn serve_http1(
     Ok(served?)
 }
 
-/// Whether a response with this status is the last on its connection.
+/// Returns whether to close the connection after a response with `status`.
 fn closes_after(proxy: &Proxy, status: StatusCode) -> bool {
     proxy.slots.closes_after(status)
         || (status != StatusCode::SWITCHING_PROTOCOLS && proxy.wind_down.begun.is_cancelled())
@@ -243,8 +239,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
     }
 }
 
-/// The HTTP/2 library decodes all that it can read before it hands over a request, and keeps the cancelled ones until then.
-/// Reading in turns bounds that memory, however many requests a client cancels.
+/// Serves HTTP/2, reading a bounded amount per poll. h2 decodes all readable input before it yields a
+/// request, and buffers cancelled ones until then, so this bounds the memory of a reset flood.
 async fn serve_http2(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,
@@ -299,7 +295,7 @@ async fn serve_streams(
     }
     serving.as_mut().graceful_shutdown();
     *opening.lock() = None;
-    // A client that has not even begun to speak HTTP/2 is not told, and another one may ignore it.
+    // Also time out, since a client may ignore the GOAWAY, or never get it if it has sent no preface.
     tokio::select! {
         served = &mut serving => Ok(served?),
         elapsed = unused(&requests, proxy.limits.head) => Err(elapsed.into()),

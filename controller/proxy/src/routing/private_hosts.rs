@@ -1,15 +1,14 @@
-//! Remembers which of the keys' host names need a token.
+//! Caches which of the keys' host names need a token.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a host is taken to need a token without asking again.
 const REMEMBERED_FOR: Duration = Duration::from_secs(5);
 const REMEMBERED_MAX: usize = 20_000;
 
-/// The hosts that are known to need a token, each with the time at which a controller said so.
+/// The hosts that are known to need a token, each with the time when a controller confirmed that.
 #[derive(Default)]
 pub(crate) struct PrivateHosts(Mutex<HashMap<String, Instant>>);
 

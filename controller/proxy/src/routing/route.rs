@@ -1,5 +1,3 @@
-//! One route, with what its backend learns about the holder of the token.
-
 use crate::backend::Backend;
 use crate::closing::Holder;
 use crate::saves::Writer;
@@ -14,14 +12,14 @@ const USER_DATA: HeaderName = HeaderName::from_static("x-verified-user-data");
 const BACKEND: HeaderName = HeaderName::from_static("x-verified-backend");
 const SECRET: HeaderName = HeaderName::from_static("x-verified-secret");
 const PROXY_SECRET: HeaderName = HeaderName::from_static("x-verified-proxy-secret");
-/// What a route takes beside its texts, in bytes; a rough figure.
+/// The approximate memory use of a route, not counting its strings.
 const FIXED_BYTES: usize = 512;
 
-/// Where a token leads.
+/// The backend that a token leads to, and the verified headers that its requests carry.
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) backend: Arc<Backend>,
-    /// Names the backend's key, which owns the cookies that are set under `/TOKEN/`.
+    /// The label of the backend's key, which scopes the cookies that are set under `/TOKEN/`.
     pub(crate) key_id: String,
     /// The cluster, whose name requests must be sent to.
     pub(crate) cluster: String,
@@ -33,11 +31,11 @@ pub(crate) struct Route {
     pub(crate) allowed_origins: Vec<String>,
     /// The `x-verified-…` headers that are the same for all requests.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
-    /// Set if responses wait for saves.
+    /// The backend to request saves for, if responses must wait for saves.
     pub(crate) writer: Option<Arc<Writer>>,
-    /// Whether reads and upgraded connections wait too.
+    /// Whether reads and upgraded connections also wait for saves.
     pub(crate) saves_always: bool,
-    /// Set by the route table, unless the token cannot be revoked.
+    /// The token's revocation signal, set by the route table. `None` if the token cannot be revoked.
     pub(crate) holder: Option<Arc<Holder>>,
 }
 
@@ -52,9 +50,10 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
-        // Even an empty one replaces the secret of the backend that a request has tried before.
+        // Always set the header, even if empty, to overwrite the secret of a backend that was tried before.
         headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
-        // A controller of 0.7 names no key, so cookies belong to the backend. No key has this namespace.
+        // A 0.7 controller sends no key id, so scope cookies to the backend, under a namespace that no key
+        // has.
         let of_backend =
             || KeyConfig { name: info.backend_id.clone(), namespace: "\0".into(), tag: String::new() };
         Self {
@@ -73,8 +72,8 @@ impl Route {
         }
     }
 
-    /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of
-    /// it, and the route's subdomain if it has one or [`Self::exact_host`] is set.
+    /// Returns whether a request to `host` may use this route. The host must be the cluster or a subdomain of
+    /// it, and must match the route's subdomain if it has one or [`Self::exact_host`] is set.
     ///
     /// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
     /// 443, since a cluster without a port is reached by HTTPS.
@@ -82,7 +81,7 @@ impl Route {
         self.allows_host_of(&self.cluster, host)
     }
 
-    /// The same for another name of its cluster.
+    /// Like [`Self::allows_host`], but for the cluster name `cluster`, which may be an alias.
     pub(crate) fn allows_host_of(&self, cluster: &str, host: &HeaderValue) -> bool {
         let Ok(host) = host.to_str() else { return false };
         let implied = if cluster.ends_with(":80") { ":80" } else { ":443" };
@@ -98,15 +97,15 @@ impl Route {
         }
     }
 
-    /// Bytes that it takes.
+    /// Returns the route's approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(_, value)| value.len());
         FIXED_BYTES + headers.chain(self.allowed_origins.iter().map(String::len)).sum::<usize>()
     }
 }
 
-/// The text as the value of a header, in UTF-8. Controllers allow no control characters; a space stands for one that comes all
-/// the same, since leaving the header out could make a user anonymous.
+/// Converts `text` to a header value. Control characters, which controllers should have rejected, become
+/// spaces, since omitting the header could make a user anonymous.
 fn header_value(text: &str) -> HeaderValue {
     HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| {
         let clean = text.replace(char::is_control, " ");
@@ -114,7 +113,7 @@ fn header_value(text: &str) -> HeaderValue {
     })
 }
 
-/// The same JSON in ASCII, so that no backend has to guess the encoding of a header.
+/// Escapes the non-ASCII characters in `json`, so that no backend has to guess a header's encoding.
 fn ascii_json(json: &str) -> String {
     if json.is_ascii() {
         return json.to_owned();

@@ -1,5 +1,4 @@
-//! The routes of connection tokens: what is known, what a controller must be asked, and what can be
-//! forgotten. Nothing in here waits or does IO.
+//! The route cache, and the lookups that are pending at the controller. It never waits or does IO.
 //!
 //! ```text
 //!              lookup                                     answered: a route
@@ -12,14 +11,13 @@
 //!
 //! Invariants:
 //!
-//! 1. That a token leads nowhere is never remembered: the next request asks again.
-//! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked
-//!    token soon leads nowhere, and while no controller is connected for longer. But never for longer than
-//!    [`CachedRoute::trust_ms`].
+//! 1. Failed lookups are never cached: the next request asks again.
+//! 2. While a controller is connected, a route is used for at most [`CONFIRMED_WITHIN_MS`] after its last
+//!    confirmation, so that revocations take effect soon. It is never used beyond [`CachedRoute::trust_ms`].
 //! 3. Each token has at most one lookup in flight, however many requests wait for it. The lookup is repeated
 //!    every [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
-//! 4. Each map has a bound, in number and in bytes.
-//! 5. No request waits for a route that may be used.
+//! 4. Each map is bounded, in entries and in bytes.
+//! 5. No request waits while a usable route is cached.
 
 use crate::backend::Backend;
 use crate::closing::Holder;
@@ -32,27 +30,26 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Most routes that are known at once.
 const ROUTES_MAX: usize = 20_000;
-/// Most bytes of tokens and headers in them.
+/// Maximum total size of the cached routes' tokens and headers.
 const ROUTES_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Most bytes of tokens whose route is awaited.
+/// Maximum total size of the tokens in pending lookups.
 const AWAITED_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// After this time, or half of a shorter ttl, the next use of a route refreshes it in the background.
 const REFRESH_AFTER_MS: u64 = 5_000;
-/// After this time requests wait for the answer, if a controller is connected.
+/// Requests wait for a refresh of a route older than this, if a controller is connected.
 const CONFIRMED_WITHIN_MS: u64 = 10_000;
-/// A controller that has too much to do drops questions, so each is repeated after this time.
+/// The retry interval of a lookup, since an overloaded controller drops requests.
 const ASK_AGAIN_AFTER_MS: u64 = 5_000;
-/// How long a route is used without an answer if the controller does not say how long a lease lives.
+/// How long a route may be used unconfirmed if the controller reports no ttl.
 const TRUST_MS_DEFAULT: u64 = 60_000;
 
-/// Informs those who wait for a route.
+/// The channel that notifies the requests waiting for a lookup.
 pub(crate) type Answer = watch::Sender<Progress>;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
-    /// No answer yet. A request whose time runs out gets this response.
+    /// The lookup is pending. A request that times out gets this response.
     Waits(Own),
     /// The route, or the response that the requests get instead.
     Answered(Result<Found, Own>),
@@ -65,7 +62,7 @@ pub(crate) enum Found {
     Valid(Valid),
 }
 
-/// The answer to a [`Question`] that only checks a token.
+/// The result of a [`Question`] that only validates a token.
 #[derive(Debug, Clone)]
 pub(crate) struct Valid {
     pub(crate) user: Option<String>,
@@ -75,27 +72,27 @@ pub(crate) struct Valid {
 
 pub(crate) enum Lookup {
     Known(Arc<Route>),
-    /// The answer comes here. A request that waits for it calls [`Routes::leave`] after dropping it.
+    /// The lookup is pending on this channel. The caller must call [`Routes::leave`] after dropping it.
     Awaited(Arc<Answer>),
-    /// Too many routes are awaited.
+    /// Too many lookups are pending.
     TooMany,
 }
 
 struct CachedRoute {
     route: Arc<Route>,
-    /// When a controller last confirmed it.
+    /// When a controller last confirmed the route.
     confirmed_ms: u64,
-    /// Invariant 2: the ttl of the backend's key. After that time the backend can have ended without the controllers, and its
-    /// port can belong to another one.
+    /// The ttl of the backend's key (invariant 2). After that long the backend may have terminated unnoticed,
+    /// and its port may belong to another backend.
     trust_ms: u64,
-    /// When a controller was asked again. None: it has answered since, or the session has ended.
+    /// When the pending refresh was requested; `None` if there is none.
     asked_ms: Option<u64>,
-    /// Number of the last lookup that used it.
+    /// The sequence number of the last lookup that used the route, for LRU eviction.
     last_use: u64,
 }
 
 impl CachedRoute {
-    /// Invariant 2.
+    /// Returns whether the route is fresh enough to use (invariant 2).
     fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
         let age_ms = now_ms.saturating_sub(self.confirmed_ms);
         self.is_trusted(now_ms) && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
@@ -106,10 +103,10 @@ impl CachedRoute {
     }
 }
 
-/// A token for whose route requests wait.
+/// A pending lookup that requests are waiting for.
 struct Awaited {
     answer: Arc<Answer>,
-    /// When a controller was last asked.
+    /// When the lookup was last sent to a controller.
     asked_ms: u64,
 }
 
@@ -119,23 +116,23 @@ pub(crate) struct Routes {
     known_bytes: usize,
     awaited: HashMap<Arc<str>, Awaited>,
     awaited_bytes: usize,
-    /// Backends of the known routes, and those that are still in use.
+    /// The backends that have a cached route or are still in use.
     backends: HashMap<String, Arc<Backend>>,
-    /// Holders of the known routes, and those that still have open requests.
+    /// The token holders that have a cached route or open requests.
     holders: HashMap<TokenHolder, Arc<Holder>>,
-    /// Tokens that the controller must be asked about.
+    /// The tokens whose lookups must be sent to the controller.
     to_ask: HashSet<Arc<str>>,
-    /// Whether there is a session with a controller.
     pub(crate) is_connected: bool,
-    /// The trust in a route that names no ttl, if the controller has said how long a lease lives.
+    /// The cluster's default ttl, if known, which is the `trust_ms` of a route without its own ttl.
     lease_ms: Option<u64>,
     uses: u64,
 }
 
 impl Routes {
-    /// Where the token leads. If that must be asked, [`Self::take_questions`] has a new question afterwards.
+    /// Looks `token` up in the cache. If the controller must be asked, queues that for
+    /// [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
-        // The other question is not refreshed from here, since that could start the key.
+        // A `Find` may use the route cached for `Start`, but must not refresh it, which could start the key.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
             let start = Question { verb: Verb::Start, ..find }.to_string();
             let known = self.known.get(start.as_str());
@@ -143,7 +140,7 @@ impl Routes {
                 return Lookup::Known(known.route.clone());
             }
         }
-        // Invariant 5: if there is a route, it is too old.
+        // Join a pending lookup. By invariant 5, any cached route for this token is too old to use.
         if let Some(awaited) = self.awaited.get(token) {
             return Lookup::Awaited(awaited.answer.clone());
         }
@@ -176,12 +173,12 @@ impl Routes {
         Lookup::Awaited(answer)
     }
 
-    /// Whether the table of awaited routes is nearly full.
+    /// Returns whether the table of pending lookups is nearly full.
     pub(crate) fn are_scarce(&self) -> bool {
         is_scarce(self.awaited.len(), ROUTES_AWAITED_MAX) || is_scarce(self.awaited_bytes, AWAITED_BYTES_MAX)
     }
 
-    /// Asks again about the awaited tokens whose question a controller may have dropped.
+    /// Queues a retry of each lookup that has been pending for [`ASK_AGAIN_AFTER_MS`].
     pub(crate) fn ask_again(&mut self, now_ms: u64) {
         for (token, awaited) in &mut self.awaited {
             if now_ms >= awaited.asked_ms + ASK_AGAIN_AFTER_MS {
@@ -191,7 +188,7 @@ impl Routes {
         }
     }
 
-    /// Called after a request has dropped its [`Answer`]. Forgets the token if no other request waits for it.
+    /// Cancels the lookup of `token` if no request waits for it. Call it after dropping an [`Answer`].
     pub(crate) fn leave(&mut self, token: &str) {
         if self.awaited.get(token).is_some_and(|awaited| Arc::strong_count(&awaited.answer) == 1) {
             self.take_awaited(token);
@@ -207,7 +204,7 @@ impl Routes {
         Some(awaited.answer)
     }
 
-    /// Records a controller's answer. One that no request needs any more is ignored.
+    /// Caches a controller's response and wakes its waiters. Ignores a response that nobody needs any more.
     pub(crate) fn answered(&mut self, token: &str, found: Result<RouteInfo, Own>, now_ms: u64) {
         let awaited = self.take_awaited(token);
         if awaited.is_none() && !self.known.contains_key(token) {
@@ -237,14 +234,14 @@ impl Routes {
         }
     }
 
-    /// Records what the requests for a key URL wait for.
+    /// Records why the lookup of a key URL is still pending.
     pub(crate) fn set_reason(&self, token: &str, reason: Own) {
         if let Some(awaited) = self.awaited.get(token) {
             awaited.answer.send_replace(Progress::Waits(reason));
         }
     }
 
-    /// Tells those who wait that a token is valid. This is not remembered.
+    /// Notifies the waiters that `token` is valid. The result is not cached.
     pub(crate) fn validated(&mut self, token: &str, valid: Valid) {
         if let Some(answer) = self.take_awaited(token) {
             answer.send_replace(Progress::Answered(Ok(Found::Valid(valid))));
@@ -262,14 +259,14 @@ impl Routes {
         Route { holder, ..Route::new(info, backend) }
     }
 
-    /// The holders that have open requests, or a route that may still be used. All others are forgotten.
+    /// Returns the holders that have open requests or a usable route, and evicts all others.
     pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
         self.retain(|_, known| known.is_trusted(now_ms));
         self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);
         self.holders.keys().cloned().collect()
     }
 
-    /// Aborts what these holders have open, and forgets their routes.
+    /// Aborts the open requests of `holders`, and evicts their routes.
     pub(crate) fn close(&mut self, holders: &[TokenHolder]) {
         for holder in holders.iter().filter_map(|holder| self.holders.remove(holder)) {
             holder.closed.cancel();
@@ -279,7 +276,7 @@ impl Routes {
         });
     }
 
-    /// Forgets a route, so that the next request asks a controller.
+    /// Evicts a route, so that the next request asks a controller.
     pub(crate) fn forget(&mut self, token: &str) {
         if let Some(known) = self.known.remove(token) {
             self.known_bytes -= token.len() + known.route.bytes();
@@ -294,7 +291,7 @@ impl Routes {
         }
     }
 
-    /// A backend is about to end. Key URLs wait for the next one; its connection tokens have no other.
+    /// Evicts the key URL routes of a backend that is about to end. Its connection tokens keep working.
     pub(crate) fn drain_backend(&mut self, id: &str) {
         if let Some(backend) = self.backends.get(id) {
             backend.set_ending();
@@ -313,7 +310,7 @@ impl Routes {
         });
     }
 
-    /// Drops the quarter that was not used for the longest time when there are too many.
+    /// While the cache is over its limits, evicts the least recently used quarter of the routes.
     fn evict(&mut self) {
         while self.known.len() > ROUTES_MAX || self.known_bytes > ROUTES_BYTES_MAX {
             let mut uses: Vec<u64> = self.known.values().map(|known| known.last_use).collect();
@@ -323,8 +320,8 @@ impl Routes {
         }
     }
 
-    /// A new session with a controller has begun, in which nothing was asked yet. The end of a backend may have been missed
-    /// meanwhile, so all routes are asked again when they are used.
+    /// Resends all pending lookups in a new controller session, and marks all routes as stale, since a
+    /// backend's termination may have been missed.
     pub(crate) fn begin_session(&mut self, lease_ms: Option<u64>, now_ms: u64) {
         self.lease_ms = lease_ms.map(|ms| ms.max(CONFIRMED_WITHIN_MS));
         for known in self.known.values_mut() {
@@ -337,7 +334,7 @@ impl Routes {
         self.is_connected = true;
     }
 
-    /// Allows older routes from now on, even for the requests that already wait for a confirmation.
+    /// Marks the controller as disconnected, which allows stale routes, even for requests that are waiting.
     pub(crate) fn end_session(&mut self, now_ms: u64) {
         self.is_connected = false;
         let usable = |token: &Arc<str>| {
@@ -352,7 +349,7 @@ impl Routes {
         }
     }
 
-    /// The tokens to ask the controller about, each once.
+    /// Dequeues the tokens to look up at the controller.
     pub(crate) fn take_questions(&mut self) -> Vec<Arc<str>> {
         let questions = std::mem::take(&mut self.to_ask).into_iter();
         let is_wanted = |token: &Arc<str>| {
@@ -362,19 +359,19 @@ impl Routes {
         questions.filter(is_wanted).collect()
     }
 
-    /// The backends for which a keep-alive is due.
+    /// Returns the backends for which a keep-alive is due, and records it as sent.
     pub(crate) fn take_keep_alives(&mut self, now_ms: u64) -> Vec<String> {
         let due = self.backends.values().filter(|backend| backend.take_keep_alive(now_ms));
         due.map(|backend| backend.id.clone()).collect()
     }
 
-    /// All backends. Those to which nothing leads any more, and which are not in use, are forgotten.
+    /// Returns all backends, after evicting any that have no route and are not in use.
     pub(crate) fn backends(&mut self) -> Vec<Arc<Backend>> {
         self.backends.retain(|_, backend| Arc::strong_count(backend) > 1);
         self.backends.values().cloned().collect()
     }
 
-    /// Numbers of known and of awaited routes.
+    /// Returns the number of cached routes and of pending lookups.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.known.len(), self.awaited.len())
     }

@@ -1,5 +1,5 @@
-//! The slots that requests take while they wait for a route, and while a backend serves them. One HTTP/2 connection can bring a
-//! hundred requests at once, so the bound on client connections is not enough.
+//! Limits the requests that wait for a route or are being served. One HTTP/2 connection can carry a hundred
+//! requests at once, so limiting client connections is not enough.
 //!
 //! One key can use three quarters of a proxy. The last quarter is only for keys that hold few slots. Waiting requests count by
 //! their key's host, and the others by their backend.
@@ -16,35 +16,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::task::TaskTracker;
 
-/// A key holds few slots if it has less than one in this many.
+/// A key may use the reserved last quarter only if it holds less than `1 / FEW_OF` of all slots.
 const FEW_OF: usize = 64;
-/// This many are few in a proxy of any size. A browser opens as many connections for one page.
+/// A key may always use the reserve for this many slots. A browser opens as many connections for one page.
 const FEW_MIN: usize = 6;
-/// How many waiting requests are few while the table of awaited routes is nearly full.
+/// The limit on one host's waiting requests while the table of pending lookups is nearly full.
 const FEW_AWAITED: usize = 64;
 
-/// Whether only the last quarter is left.
+/// Returns whether at least three quarters of `max` are used.
 pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
     used >= max - max / 4
 }
 
-/// Unlike the `Shares` of controllers and drones, these displace waiters, and lock nothing for a known route.
+/// Per-key fair shares of the request slots. Unlike the `Shares` of controllers and drones, this displaces
+/// waiters, and takes no lock for a cached route.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
     max: usize,
     connections: TaskTracker,
     in_use: Arc<Semaphore>,
-    /// For connections to backends that wait for the next request.
+    /// Permits for idle pooled connections to backends.
     idle: Arc<Semaphore>,
     waiters: Mutex<Waiters>,
-    /// How many there are, for readers without the lock.
+    /// The number of waiters, readable without the lock.
     waiting: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct Waiters {
-    /// By host, in the order of their arrival. Dropping a sender displaces its request.
+    /// Each host's waiting requests, in order of arrival. Dropping a sender displaces its request.
     by_host: HashMap<String, BTreeMap<u64, oneshot::Sender<()>>>,
     arrivals: u64,
 }
@@ -61,8 +62,7 @@ impl RequestSlots {
         }
     }
 
-    /// Whether a key with this many slots may take another. Waiting requests count too: they hold
-    /// connections.
+    /// Returns whether a key with `held` slots may take another. Waiting requests count towards the load too.
     fn is_within_share(&self, held: usize) -> bool {
         held < (self.max / FEW_OF).max(FEW_MIN) || {
             let requests = self.max - self.in_use.available_permits() + self.waiting.load(Ordering::Relaxed);
@@ -70,12 +70,12 @@ impl RequestSlots {
         }
     }
 
-    /// Whether to close the client's connection, so that refused clients do not fill the last quarter.
+    /// Returns whether to close the connection after `status`, so refused clients do not fill the reserve.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
         status.as_u16() >= 400 && self.lacks_connections()
     }
 
-    /// Whether only the last quarter of the client connections is left.
+    /// Returns whether three quarters of the client connections are in use.
     pub(crate) fn lacks_connections(&self) -> bool {
         is_scarce(self.connections.len(), self.max)
     }
@@ -122,8 +122,8 @@ impl Drop for WaitSlot<'_> {
     }
 }
 
-/// A request or an upgraded connection to a backend, which is in use as long as this lives. Until then, closing the token's
-/// holder aborts the task that created this: see [`closing`].
+/// A slot for a request or upgraded connection, which marks its backend as in use. While it lives, revoking
+/// the token aborts the task that created it: see [`closing`].
 #[derive(Debug)]
 pub(crate) struct InUse {
     pub(crate) backend: Arc<Backend>,
@@ -133,7 +133,7 @@ pub(crate) struct InUse {
 }
 
 impl InUse {
-    /// None if there is no slot for one more connection to this backend.
+    /// Takes a slot for a request on `route`. Returns `None` if the backend has used up its share.
     pub(crate) fn new(route: &Route, slots: &Arc<RequestSlots>) -> Option<Self> {
         if !slots.is_within_share(route.backend.uses()) {
             return None;
@@ -146,7 +146,6 @@ impl InUse {
         Some(Self { backend, holder, slots: slots.clone(), _permit: permit })
     }
 
-    /// Keeps the connection for the next request to this backend.
     pub(crate) fn return_connection(&self, connection: Connection) {
         self.backend.return_connection(connection, &self.slots.idle);
     }
@@ -155,7 +154,8 @@ impl InUse {
 impl Drop for InUse {
     fn drop(&mut self) {
         self.backend.end_use();
-        // A load balancer sends other users' requests over the same connection.
+        // Clear the task's holder, since a load balancer sends other users' requests over the same
+        // connection.
         closing::serve(None);
     }
 }

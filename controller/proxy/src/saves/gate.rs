@@ -1,11 +1,11 @@
-//! Holds what a backend has sent until a save that began afterwards has succeeded.
+//! Buffers a backend's output until a save that began afterwards has succeeded.
 //!
 //! ```text
 //!   push ──▶ uncovered ──cover──▶ waits for a save ──▶ saved ──▶ poll_next
 //! ```
 //!
-//! A gate does not look at its pieces, and they leave it in their order. Its owner keeps reading from the
-//! backend during a save, as long as [`Gate::has_room`], so that a download moves megabytes with each save.
+//! A gate is a FIFO of opaque pieces. Its owner keeps reading from the backend during a save, as long as
+//! [`Gate::has_room`], so that a download moves megabytes with each save.
 
 use crate::backend::Backend;
 use crate::saves::{NotSaved, Saves, Wait, Writer};
@@ -16,24 +16,24 @@ use std::task::{Context, Poll, ready};
 
 /// A gate that holds less than this always has room, so slow clients cannot block another response.
 pub(crate) const ASSURED_BYTES: usize = 64 * 1024;
-/// Beyond that it has room while it holds less than this,
+/// The buffer limit of one gate.
 const GATE_BYTES_MAX: usize = 4 << 20;
-/// and all gates of its backend less than this,
+/// The buffer limit of all gates of one backend, beyond each gate's [`ASSURED_BYTES`].
 const BACKEND_BYTES_MAX: usize = 16 << 20;
-/// and all gates of the proxy less than this.
+/// The buffer limit of all gates of the proxy, beyond each gate's [`ASSURED_BYTES`].
 const PROXY_BYTES_MAX: usize = 256 << 20;
-/// What a piece takes beside its data; a rough figure. It also bounds the number of pieces.
+/// The approximate overhead charged per piece, which also bounds the number of pieces.
 const PIECE_BYTES: usize = 256;
 /// An empty gate shrinks to this capacity, so that a quiet connection uses little memory.
 const QUIET_PIECES: usize = 8;
 
 pub(crate) struct Gate<T> {
-    /// Oldest first, each with the bytes that it counts for.
+    /// The buffered pieces, oldest first, each with the bytes charged for it.
     pieces: VecDeque<(T, usize)>,
     bytes: usize,
-    /// How many of the oldest pieces may leave.
+    /// How many of the oldest pieces are saved and may be sent.
     saved: usize,
-    /// For the pieces after those: each wait with the number that it covers.
+    /// The pending waits, each with the number of unsaved pieces that it covers.
     waits: VecDeque<(Wait, usize)>,
     /// How many of the newest pieces no wait covers yet.
     uncovered: usize,
@@ -66,7 +66,8 @@ impl<T> Gate<T> {
         self.uncovered_bytes
     }
 
-    /// Whether another piece may be read. A full gate is never empty, so retry after [`Self::poll_next`].
+    /// Returns whether another piece may be read. A full gate is never empty, so retry after
+    /// [`Self::poll_next`].
     pub(crate) fn has_room(&self) -> bool {
         self.bytes < ASSURED_BYTES
             || (self.bytes < GATE_BYTES_MAX
@@ -84,7 +85,7 @@ impl<T> Gate<T> {
         self.saves.held_bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Makes all that has arrived so far wait for the backend's next save.
+    /// Makes all uncovered pieces wait for the backend's next save.
     pub(crate) fn cover(&mut self) {
         let count = std::mem::take(&mut self.uncovered);
         self.uncovered_bytes = 0;
@@ -94,7 +95,8 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Completes the oldest wait. Without one it is pending, and registers no waker. An error is final.
+    /// Polls the oldest wait. If there is none, returns `Pending` without registering a waker. An error is
+    /// final.
     pub(crate) fn poll_save(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some((wait, covered)) = self.waits.front_mut() else { return Poll::Pending };
         ready!(wait.poll(cx))?;
@@ -103,7 +105,7 @@ impl<T> Gate<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// The oldest piece, once it is saved. As [`Self::poll_save`] if no piece is covered.
+    /// Returns the oldest piece once it is saved. Registers no waker if no piece is covered.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, NotSaved>> {
         while self.saved == 0 {
             ready!(self.poll_save(cx))?;

@@ -14,15 +14,14 @@ use tokio::time::{Sleep, sleep, timeout};
 
 /// How long the head waits for a small body, so that one save covers both. This delays a stream's head.
 const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
-/// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change
-/// takes a round trip to the drone and a scan of the files, which is too much for every token of a language
-/// model.
+/// Minimum time between saves for a stream of small pieces, such as a language model's tokens. Even a save
+/// without changes takes a round trip to the drone and a scan of the files.
 const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// When the pieces of a body ask for their save.
+/// When a body requests the save for its pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// After [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], which makes saves fewer.
+    /// After [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], to need fewer saves.
     Batched,
     /// At once, since under `save: always` a pause would delay reads and events that follow no write. Only
     /// the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
@@ -37,25 +36,24 @@ pub(crate) enum Aborted {
     NotSaved(#[from] NotSaved),
 }
 
-/// What one poll of the backend's body has returned.
+/// The result of one poll of the backend's body.
 pub(crate) type Piece = Option<Result<Frame<Bytes>, hyper::Error>>;
 
 pub(crate) struct HeldBody<B> {
     body: B,
-    /// Whether the backend's body has nothing more to read.
     has_ended: bool,
     gate: Gate<Piece>,
     /// Bytes of the body that are in the gate.
     held_bytes: u64,
     pace: Pace,
-    /// Runs for [`TRICKLE_PAUSE`] after pieces of the body have asked for a save.
+    /// The [`TRICKLE_PAUSE`] timer, started when the body last requested a save.
     pause: Option<Pin<Box<Sleep>>>,
-    /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
+    /// An error to report at the next poll. On an error hyper drops all unsent data, even the head.
     aborted: Option<Aborted>,
 }
 
 impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
-    /// Returns when the head may be sent.
+    /// Wraps `body`, and waits for the save that allows the response head to be sent.
     pub(crate) async fn hold_head(body: B, gate: Gate<Piece>, pace: Pace) -> Result<Self, Own> {
         let has_ended = body.is_end_stream();
         let awaits_body = pace == Pace::Batched || body.size_hint().exact().is_some();
@@ -84,7 +82,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads what has arrived and fits into the gate, and asks for its save.
+    /// Reads available pieces into the gate while it has room, and requests their save.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         while !self.has_ended
             && self.gate.has_room()
@@ -106,7 +104,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
         let bytes = data_bytes(&piece);
         self.has_ended = !matches!(&piece, Some(Ok(frame)) if frame.is_data()) || self.body.is_end_stream();
         self.held_bytes += bytes as u64;
-        // Without a copy, each small piece would keep a whole read buffer alive.
+        // Copy the data, or each small piece would keep a whole read buffer alive.
         let copy = |frame: Frame<Bytes>| frame.map_data(|data| Bytes::copy_from_slice(&data));
         self.gate.push(piece.map(|frame| frame.map(copy)), bytes);
     }

@@ -9,23 +9,22 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Most bytes in one piece. They are read on the stack, so a quiet connection keeps no buffer for them.
+/// Maximum size of one piece. Reads use a stack buffer, so a quiet connection keeps no buffer.
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
-/// Marks a 101 whose connection is held. Since the end of the stream is held too, the client's connection
-/// must end with a reset unless that end was saved.
+/// Marks a 101 response whose tunnel waits for saves. EOF also confirms writes, so the client's connection
+/// must end with a reset unless the EOF was saved.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldUpgrade;
 
 pub(crate) struct HeldStream<S> {
     stream: S,
-    /// An empty piece is the end of the stream.
+    /// The bytes that wait for a save. An empty piece marks the end of the stream.
     gate: Gate<Bytes>,
-    /// The rest of the piece that has left the gate last.
+    /// The unread rest of the last piece that left the gate.
     saved: Bytes,
-    /// Whether the backend has nothing more to read.
     has_ended: bool,
-    /// Reported after the pieces that came before it. It confirms nothing, so it needs no save.
+    /// A read error, reported after the pieces before it. It confirms nothing, so it needs no save.
     failure: Option<io::Error>,
 }
 
@@ -38,15 +37,15 @@ impl<S> HeldStream<S> {
         self.has_ended && self.gate.is_empty() && self.saved.is_empty()
     }
 
-    /// A backend that has closed its socket refuses writes while its last bytes still wait for a save. The
-    /// error would end the tunnel without them, so until they have left, what the client sends is discarded.
+    /// Ignores write errors until the gate is drained. A backend that has closed its socket refuses writes,
+    /// and the error would end the tunnel before its last bytes are delivered.
     fn unless_holding<T>(&self, written: io::Result<T>, discarded: T) -> io::Result<T> {
         if self.is_drained() { written } else { Ok(written.unwrap_or(discarded)) }
     }
 }
 
 impl<S: AsyncRead + Unpin> HeldStream<S> {
-    /// Reads what has arrived and fits into the gate, and asks for its save.
+    /// Reads available bytes into the gate while it has room, and requests their save.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let mut space = [MaybeUninit::<u8>::uninit(); PIECE_BYTES_MAX];
         while !self.has_ended && self.gate.has_room() {

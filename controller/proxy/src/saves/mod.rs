@@ -1,10 +1,10 @@
-//! Waits for saves of backends' files, and decides when a controller is asked for one.
+//! Waits for saves of backends' files, and batches the waits into save requests to the controller.
 //!
 //! Invariants:
 //!
-//! 1. A wait is released only by a request that was taken for sending after the wait began.
+//! 1. A wait is released only by a request that was dequeued for sending after the wait began.
 //! 2. Each backend has at most one request in flight. The waits that begin meanwhile share the next one.
-//! 3. A wait depends neither on the backend nor on the session. It ends with a response, or with the timeout.
+//! 3. A wait survives the loss of the backend or the session. It ends with a response, or with the timeout.
 
 pub(crate) mod gate;
 pub(crate) mod held_body;
@@ -32,7 +32,6 @@ pub(crate) struct Writer {
     pub(crate) save_token: u64,
 }
 
-/// No save was confirmed in time.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the write may not be saved")]
 pub(crate) struct NotSaved;
@@ -43,17 +42,17 @@ impl From<NotSaved> for Own {
     }
 }
 
-/// A wait for one save. Dropping it gives it up.
+/// A wait for one save. Dropping it cancels the wait.
 pub(crate) struct Wait {
     request: watch::Receiver<bool>,
-    /// Absent once it has completed.
+    /// The task that awaits the response; `None` once it has completed.
     task: Option<AbortOnDropHandle<bool>>,
     writer: Arc<Writer>,
     metrics: Arc<Metrics>,
 }
 
 impl Wait {
-    /// Succeeds at most once. Failures are counted here, so that a response with several waits counts once.
+    /// Polls for the save, and succeeds at most once. Counts failures here, so that a response counts once.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
         let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
@@ -70,7 +69,7 @@ impl Wait {
     }
 }
 
-/// The waits that share one request. A yes sets it to true; anything else drops it.
+/// The channel of the waits that share one request. It is set to true on success, and dropped otherwise.
 type Waits = watch::Sender<bool>;
 
 struct PendingSave {
@@ -81,7 +80,8 @@ struct PendingSave {
 
 #[derive(Default)]
 struct SaveQueue {
-    /// The waits for the next request of exactly those backends that are in `due` or `in_flight`.
+    /// The waits for each backend's next request. It has an entry exactly for the backends in `due` or
+    /// `in_flight`.
     next: HashMap<Arc<Writer>, Waits>,
     due: Vec<Arc<Writer>>,
     in_flight: PendingRequests<PendingSave>,
@@ -89,11 +89,11 @@ struct SaveQueue {
 
 pub(crate) struct Saves {
     queue: Mutex<SaveQueue>,
-    /// Notified when [`Self::take_requests`] may have something.
+    /// Notified when [`Self::take_requests`] may have requests to send.
     pub(crate) is_due: Notify,
-    /// What the gates of all backends hold.
+    /// The total bytes buffered by the gates of all backends.
     pub(crate) held_bytes: AtomicUsize,
-    /// Counts the waits, for a proxy that stops.
+    /// Tracks the waits, so that a stopping proxy can drain them.
     waiting: TaskTracker,
     timeout_ms: u64,
     metrics: Arc<Metrics>,
@@ -115,13 +115,13 @@ impl Saves {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Begins to wait until all that the backend has written so far is saved.
+    /// Starts a wait until everything that `writer` has written so far is saved.
     pub(crate) fn wait(self: &Arc<Self>, writer: &Arc<Writer>) -> Wait {
         let began = Instant::now();
         let request = self.join(writer);
         let mut response = request.clone();
         let saves = self.clone();
-        // In a task of its own, since a body is not polled while its client is not reading.
+        // Wait in a separate task, since a body is not polled while its client is not reading.
         let task = AbortOnDropHandle::new(self.waiting.spawn(async move {
             let is_saved =
                 matches!(timeout(saves.timeout(), response.wait_for(|saved| *saved)).await, Ok(Ok(_)));
@@ -131,7 +131,7 @@ impl Saves {
         Wait { request, task: Some(task), writer: writer.clone(), metrics: self.metrics.clone() }
     }
 
-    /// Whether this wait's request is still unsent, and so also covers the backend's later writes.
+    /// Returns whether the request of `wait` is still unsent, and so also covers the backend's later writes.
     pub(crate) fn is_next(&self, wait: &Wait) -> bool {
         let queue = self.queue.lock();
         queue.next.get(&wait.writer).is_some_and(|waits| waits.subscribe().same_channel(&wait.request))
@@ -147,7 +147,7 @@ impl Saves {
         waits.subscribe()
     }
 
-    /// The requests to send now, which then count as in flight.
+    /// Dequeues the save requests to send now, and marks them as in flight.
     pub(crate) fn take_requests(&self) -> Vec<SaveRequest> {
         let queue = &mut *self.queue.lock();
         let mut requests = Vec::new();
@@ -161,12 +161,12 @@ impl Saves {
         requests
     }
 
-    /// How many requests have been taken for sending so far.
+    /// Returns the number of save requests sent so far.
     pub(crate) fn request_count(&self) -> u64 {
         self.queue.lock().in_flight.id_count()
     }
 
-    /// The requests that a new session must repeat.
+    /// Returns the requests in flight, which a new session must resend.
     pub(crate) fn in_flight(&self) -> Vec<SaveRequest> {
         self.queue.lock().in_flight.iter().map(|(id, save)| self.request(*id, &save.writer)).collect()
     }
@@ -196,7 +196,7 @@ impl Saves {
         queue.due.extend(expired.into_iter().map(|(_, save)| save.writer));
     }
 
-    /// Returns when nothing waits, at the latest after one timeout.
+    /// Waits until no response is waiting for a save, for at most one save timeout.
     pub(crate) async fn drain(&self) {
         self.waiting.close();
         let _ = timeout(self.timeout(), self.waiting.wait()).await;

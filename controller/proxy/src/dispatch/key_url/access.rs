@@ -1,4 +1,4 @@
-//! Decides what a request to a key's origin wants, and by which token. No IO, so a refusal starts nothing.
+//! Classifies a request to a key's origin, and finds its token. Does no IO, so a refusal starts nothing.
 
 use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
 use crate::http::cookie::{self, Jar};
@@ -14,19 +14,20 @@ use hyper::{Method, Uri};
 const TOKEN_HEADER: &str = "x-holdfast-token";
 const WAKE: &str = "holdfast-wake";
 const LOGOUT: &str = "holdfast-logout";
-// Only `login.js` sends these three.
+// Query parameters that only `login.js` sends.
 const SCRIPT: &str = "holdfast-script";
 const JAR: &str = "holdfast-cookie";
 const SWITCH: &str = "holdfast-switch";
 
-/// What a request asks for.
+/// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// The backend, by a token in the parameter or the header. Browsers add neither by themselves, so it may come from anywhere.
+    /// Reach the backend with a token in the query or a header. Browsers add neither automatically, so any
+    /// origin is allowed.
     Bearer,
-    /// The backend, by the cookie.
+    /// Reach the backend with the token in the cookie.
     Cookie,
-    /// The backend, by the cookie, in a navigation that may be for a foreign frame.
+    /// Reach the backend with the cookie, in a navigation that may be inside a foreign frame.
     Resume,
     /// A CORS preflight with the token parameter.
     Preflight,
@@ -34,7 +35,7 @@ pub(super) enum Action {
     HeaderPreflight,
     /// A browser's navigation with the token parameter.
     Visit,
-    /// The cookie, for a page of the key's own origin. With `may_switch` it may replace another user's.
+    /// Set the cookie, for a page of the key's own origin. With `may_switch` it may replace another user's.
     LogIn {
         jar: Jar,
         may_switch: bool,
@@ -44,15 +45,15 @@ pub(super) enum Action {
     Script,
 }
 
-/// A request that comes from where its action may.
+/// A parsed request to a key's origin, whose sender is allowed to perform its action.
 #[derive(Debug)]
 pub(crate) struct Access {
     pub(super) action: Action,
-    /// Empty if the action needs none.
+    /// The token that authorises the action; empty if it needs none.
     pub(super) token: String,
-    /// The cookie's token, which need not be the one that counts.
+    /// The token in the cookie, which may differ from `token`.
     pub(super) cookie: Option<String>,
-    /// How the route is asked for.
+    /// Whether the route lookup may start the key.
     pub(super) verb: Verb,
     /// Path and query without the proxy's parameters. It begins with `/`.
     pub(super) target: PathAndQuery,
@@ -98,31 +99,32 @@ impl Access {
         })
     }
 
-    /// What is looked up for a token at this host.
+    /// Returns the route lookup string for `token` at this host.
     pub(super) fn question(&self, token: &str, verb: Verb) -> String {
         Question { verb, host: &self.host_name, token }.to_string()
     }
 
-    /// The URL without the token. It is absolute, because a path like `//example.com` names another host.
+    /// Returns the URL without the token. It is absolute, since a path like `//example.com` names another
+    /// host.
     pub(crate) fn clean_url(&self) -> String {
         format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
     }
 
-    /// The request's `Origin`, if it is one of these.
+    /// Returns the request's `Origin` if it is in `allowed`.
     pub(super) fn allowed_origin(&self, allowed: &[String]) -> Option<HeaderValue> {
         self.sender
             .clone()
             .filter(|sender| allowed.iter().any(|origin| origin.as_bytes() == sender.as_bytes()))
     }
 
-    /// Stands for a user in a cookie: the same hash as a key's label, here of the host and the name.
+    /// Returns the hash that identifies `user` in a cookie, computed like a key's label from host and name.
     pub(super) fn user_hash(&self, user: Option<&str>) -> String {
         let name = user.unwrap_or_default().to_owned();
         label(&KeyConfig { name, namespace: self.host_name.clone(), tag: String::new() })
     }
 }
 
-/// The action, and its token if it needs one.
+/// Determines the request's action, and its token if the action needs one.
 fn decide<'a>(
     parts: &'a Parts,
     origin: &str,
@@ -173,7 +175,8 @@ fn is_token(text: &str) -> bool {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
-/// The origin as a browser writes it. Key URLs are plain HTTP only below `localhost`; elsewhere TLS may end in front of the proxy.
+/// Returns the origin as a browser writes it. It is `http` only under `localhost`, since elsewhere TLS may
+/// terminate in front of the proxy.
 fn origin(host: &str, is_tls: bool) -> String {
     let is_plain = !is_tls && host_name(host).ends_with(".localhost");
     let (scheme, port) = if is_plain { ("http", ":80") } else { ("https", ":443") };
@@ -188,12 +191,12 @@ fn split_pair(pair: &str) -> (&str, &str) {
     pair.split_once('=').unwrap_or((pair, ""))
 }
 
-/// The first value of a query parameter.
+/// Returns the first value of the query parameter `name`.
 fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
     pairs(uri).map(split_pair).find(|(given, _)| *given == name).map(|(_, value)| value)
 }
 
-/// Path and query without these parameters.
+/// Returns the path and query of `uri` without the parameters in `names`.
 fn without(uri: &Uri, names: &[&str]) -> String {
     let rest: Vec<&str> = pairs(uri).filter(|pair| !names.contains(&split_pair(pair).0)).collect();
     if rest.is_empty() { uri.path().to_owned() } else { format!("{}?{}", uri.path(), rest.join("&")) }

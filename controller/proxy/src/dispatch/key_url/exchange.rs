@@ -1,7 +1,8 @@
 //! The proxy's own responses at a key's origin: login, logout and preflights. None of them starts a key.
 //!
-//! A browser stores a cookie even from a response that `frame-ancestors` keeps it from displaying. So a navigation that may be for a
-//! frame gets no cookie, but a page that runs only where it may be framed, and whose script asks for the cookie.
+//! A browser stores a cookie even from a response that `frame-ancestors` blocks. A navigation that may be in
+//! a frame therefore gets no cookie. It gets a page that runs only where framing is allowed, and whose script
+//! requests the cookie.
 
 use super::access::{Access, Action};
 use super::{pages, responses, sender};
@@ -20,19 +21,19 @@ pub(super) struct Exchange<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) parts: &'a Parts,
     pub(super) access: &'a Access,
-    /// When the request stops waiting for a controller.
+    /// The deadline for the controller's response.
     pub(super) until: Instant,
 }
 
-/// Another user who has used this origin last in this browser.
+/// A different user who last used this origin in this browser.
 enum Previous {
     LoggedIn(Option<String>),
-    /// Their token is no longer valid, but their tabs may still be open.
+    /// The user's token has become invalid, but their tabs may still be open.
     Gone,
 }
 
 impl Exchange<'_> {
-    /// The response, unless the request is for the backend.
+    /// Returns the proxy's own response, or `None` if the request must go to the backend.
     pub(super) async fn respond(&self) -> Result<Option<Response<Bytes>>, Own> {
         Ok(Some(match self.access.action {
             Action::Bearer | Action::Cookie => return Ok(None),
@@ -78,9 +79,10 @@ impl Exchange<'_> {
         Ok(response)
     }
 
-    /// Lets a navigation through a service worker start again from the key's own origin. Service workers do not cache this status.
+    /// Restarts a navigation that came through a service worker from the key's own origin. It responds with
+    /// 409, which service workers do not cache.
     async fn resume(&self) -> Result<Response<Bytes>, Own> {
-        // It may come from the application itself, inside an allowed origin's frame.
+        // An anonymous request may come from the application itself, inside an allowed origin's frame.
         let is_anonymous = sender::is_anonymous(self.parts);
         let framers =
             if is_anonymous { self.check(&self.access.token).await?.allowed_origins } else { Vec::new() };
@@ -97,7 +99,8 @@ impl Exchange<'_> {
             .map_or_else(pages::logged_out, |old| pages::logout(Some(&old.allowed_origins))))
     }
 
-    /// Whether the proxy responds to a preflight with a token. A refusal is left to the request itself, whose page can read it.
+    /// Returns whether the proxy answers a preflight itself. It does so for an invalid token too, so that the
+    /// page can read the refusal of the actual request.
     async fn takes_preflight(&self) -> bool {
         let valid = self.check(&self.access.token).await.ok();
         valid.is_none_or(|valid| self.access.allowed_origin(&valid.allowed_origins).is_some())
@@ -114,11 +117,11 @@ impl Exchange<'_> {
         Ok(last.filter(|last| *last != self.access.user_hash(new.user.as_deref())).map(|_| Previous::Gone))
     }
 
-    /// What the cookie's token is valid for, if anything.
+    /// Validates the cookie's token. Returns `None` if it is absent or invalid.
     async fn logged_in(&self) -> Result<Option<Valid>, Own> {
         let Some(token) = &self.access.cookie else { return Ok(None) };
         match self.check(token).await {
-            // The token may still be valid.
+            // Propagate a server error, since the token may still be valid.
             Err(own) if own.status().is_server_error() => Err(own),
             checked => Ok(checked.ok()),
         }

@@ -42,9 +42,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Pauses between attempts to connect to a backend that the controllers still take for ready.
+/// Backoff between attempts to connect to a backend that the controllers still consider ready.
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
-/// Most backends that one request tries to connect to.
+/// Maximum number of backends that one request tries to connect to.
 const BACKENDS_MAX: usize = 4;
 
 pub(crate) async fn answer(
@@ -64,7 +64,7 @@ pub(crate) async fn answer(
     };
     let until = Instant::now() + hold;
     let exchange = Exchange { proxy, parts: &parts, access: &access, until };
-    // Boxed, or the future of every other request would be as large.
+    // Box the exchange, or it would enlarge the future of every other request.
     if !matches!(access.action, Action::Bearer | Action::Cookie)
         && let Some(response) = Box::pin(exchange.respond()).await?
     {
@@ -83,18 +83,18 @@ pub(crate) async fn answer(
     Ok(response)
 }
 
-/// A request that has found its first backend.
+/// The delivery state of a request whose first route is known.
 struct Delivering<'a> {
     question: &'a str,
     route: Arc<Route>,
-    /// See [`next_route`].
+    /// The number of backends tried so far.
     tried: usize,
     until: Instant,
     host: HeaderValue,
     target: PathAndQuery,
 }
 
-/// Returns the response of the first backend that takes the request, and the route to that one.
+/// Forwards the request to the first backend that accepts it. Returns the response and that backend's route.
 async fn deliver(
     proxy: &Arc<Proxy>,
     mut parts: Parts,
@@ -130,19 +130,19 @@ async fn deliver(
         if left().is_zero() {
             return Err(Own::NotReplaced);
         }
-        // Once this backend is ending, asking for the route starts one more.
+        // Count an ending backend in advance, since looking up the route again starts another.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(Own::Exited);
         }
         route = next_route(proxy, question, until, Some(backend.id.as_str()), &mut tried).await?;
-        // The token is the same, so the names of these headers are too.
+        // Overwrite the route's headers. The token is the same, so the set of header names is too.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());
         }
     }
 }
 
-/// Waits for the key's backend. `tried` counts each one other than `last`, also those that exit before they can be routed to.
+/// Waits for the key's route. Adds each backend other than `last` to `tried`, even if it exits at once.
 async fn next_route(
     proxy: &Proxy,
     question: &str,

@@ -17,11 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long `/ready` waits to learn whether its host is a key's. Load balancers ask for it under any name.
+/// How long `/ready` waits to learn whether its host is a key's. Load balancers request it under any name.
 const READY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) enum NamedHost {
-    /// No key has this name.
     Unknown,
     Private,
     Public(PublicRoute),
@@ -34,13 +33,13 @@ pub(crate) struct PublicRoute {
     until: Instant,
 }
 
-/// The request's host, if a key could have that name.
+/// Returns the request's host, if it could be a key's host name.
 pub(crate) fn candidate(parts: &Parts, cluster: &str) -> Option<String> {
     let named = request::named_host(parts).filter(|named| *named != cluster)?;
     Some(host_name(named)).filter(|host| is_host_name(host) && !belongs_to_cluster(host, &host_name(cluster)))
 }
 
-/// Starts the key of a public host, and waits for its backend.
+/// Looks up the key that owns `host`. If the host is public, starts the key and waits for its backend.
 pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duration) -> Result<NamedHost, Own> {
     let is_connected = proxy.routes().is_connected;
     if proxy.private_hosts.has(host, is_connected) {
@@ -70,7 +69,7 @@ pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duratio
     Ok(found)
 }
 
-/// Refuses the request, unless its host only looks like a key's own origin and is a public host name.
+/// Refuses a request without a token, unless its host is a public host name that looks like a key's origin.
 pub(super) async fn answer_without_token(
     proxy: &Arc<Proxy>,
     parts: Parts,
@@ -86,7 +85,8 @@ pub(super) async fn answer_without_token(
     answer_public(proxy, parts, body, from, route, record).await
 }
 
-/// The application has its own login, so messages pass unchanged, except for what the proxy vouches for.
+/// Forwards a request to a public host. The application has its own login, so only the proxy's own headers
+/// and cookies are protected.
 pub(crate) async fn answer_public(
     proxy: &Arc<Proxy>,
     parts: Parts,

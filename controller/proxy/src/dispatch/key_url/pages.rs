@@ -1,6 +1,6 @@
-//! The pages for logging in and out. No IO in here.
+//! The pages for logging in and out.
 //!
-//! `framers` are the other origins that may frame a page. With `None` not even its own may.
+//! `framers` are the other origins that may frame a page. With `None`, not even its own origin may.
 
 use super::responses::frame_ancestors;
 use crate::http::page::{Sign, escape, page, page_with_form};
@@ -14,14 +14,14 @@ const SCRIPT: &str = concat!("<script type=\"module\">\n", include_str!("login.j
 const WORKER: &str = "onmessage = event => event.waitUntil(clients.matchAll({includeUncontrolled: true, type: 'window'})\
     .then(all => event.ports[0].postMessage(all.map(client => client.url))));\n";
 
-/// A page that exchanges any token in its URL, and then navigates to the application from the key's origin.
+/// Returns a page that exchanges any token in its URL for a cookie, and then opens the application.
 pub(super) fn opening(status: StatusCode, framers: &[String]) -> Response<Bytes> {
     let form = format!(r#"<p id="note"></p><form method="post"><button>Continue</button></form>{SCRIPT}"#);
     respond(status, "Opening your session", "", &form, Some(framers))
 }
 
-/// Asks before a link makes a person work under another name. `old` is the user who is still logged in, if any. Its form posts to
-/// the same URL, with an `Origin` that no foreign page can send.
+/// Returns a page that asks before switching users. `old` is the user who is still logged in, if any. Its
+/// form posts to the same URL, with an `Origin` that no foreign page can send.
 pub(super) fn confirmation(
     old: Option<Option<&str>>,
     new: Option<&str>,
@@ -72,7 +72,7 @@ fn respond(
         response::own(status, page_with_form(title, advice, Sign::Blank, form), response::HTML);
     let policy = framers.map_or(HeaderValue::from_static("frame-ancestors 'none'"), frame_ancestors);
     response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
-    // With `no-referrer` the form would send `Origin: null`.
+    // Use `strict-origin`, since with `no-referrer` the form would send `Origin: null`.
     response.headers_mut().insert(header::REFERRER_POLICY, HeaderValue::from_static("strict-origin"));
     response
 }

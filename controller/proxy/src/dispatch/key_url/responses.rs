@@ -1,4 +1,4 @@
-//! The headers of responses at a key's origin: cookies, CORS, and who may frame them. No IO in here.
+//! The response headers at a key's origin: cookies, CORS and framing policy.
 
 use super::access::{Access, Action};
 use crate::http::cookie::{self, Jar};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 
-/// Sets the cookies. For a navigation it also takes the token out of the address bar.
+/// Sets the login cookies. For a navigation, also redirects to remove the token from the address bar.
 pub(super) fn logged_in(
     access: &Access,
     valid: &Valid,
@@ -30,12 +30,13 @@ pub(super) fn logged_in(
     Ok(response)
 }
 
-/// Keeps the Back button from reviving the previous user's page with the next user's cookie.
+/// Clears the browser's cache, so that Back cannot revive the previous user's page with the next user's
+/// cookie.
 pub(super) fn clear_cache(response: &mut Response<Bytes>) {
     response.headers_mut().insert("clear-site-data", HeaderValue::from_static(r#""cache""#));
 }
 
-/// Clears the token's cookie, of whichever kind it is.
+/// Clears the token cookie in both jars.
 pub(super) fn log_out(mut response: Response<Bytes>) -> Response<Bytes> {
     for jar in [Jar::Lax, Jar::Partitioned] {
         cookie::set(response.headers_mut(), cookie::TOKEN, "", 0, jar);
@@ -43,7 +44,7 @@ pub(super) fn log_out(mut response: Response<Bytes>) -> Response<Bytes> {
     response
 }
 
-/// Allows any request without credentials. Only one with a valid token will reach the backend.
+/// Returns a CORS preflight response that allows any request without credentials. A token is still required.
 pub(super) fn preflight() -> Response<Bytes> {
     let mut response = response::own(StatusCode::NO_CONTENT, String::new(), response::TEXT);
     response::allow_other_origins(response.headers_mut());
@@ -51,7 +52,7 @@ pub(super) fn preflight() -> Response<Bytes> {
     response
 }
 
-/// The policy that lets the key's own origin and these frame a response.
+/// Returns the CSP that lets only the key's own origin and the `allowed` ones frame a response.
 pub(super) fn frame_ancestors(allowed: &[String]) -> HeaderValue {
     const OWN: &str = "frame-ancestors 'self'";
     let policy = allowed.iter().fold(OWN.to_owned(), |policy, origin| policy + " " + origin.as_str());
@@ -71,8 +72,8 @@ pub(super) fn protect_cookies(headers: &mut HeaderMap) {
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
 }
 
-/// Protects the cookie from a backend's response, and the response from other origins. All keys' pages share
-/// the browser's cache, from which they could load it without a request that the proxy can refuse.
+/// Protects the proxy's cookies from a backend's response, and the response from other origins. The pages of
+/// all keys share the browser's cache, so they could otherwise load it without passing the proxy.
 pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();
@@ -86,7 +87,7 @@ pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &
         (header::VARY, HeaderValue::from_static(vary)),
         (header::CONTENT_SECURITY_POLICY, frame_ancestors(allowed)),
     ] {
-        // A header of a 304 replaces the stored one, which holds the backend's own values too.
+        // Add a header to a 304 only if the backend sent it, or it would replace the backend's cached values.
         if !is_update || headers.contains_key(&name) {
             headers.append(name, value);
         }
