@@ -1,18 +1,18 @@
-//! One backend's place in the network.
+//! The addresses and link by which one backend is attached to the network.
 
 use crate::layout::in_family_of;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attachment {
-    /// Proxies connect here.
+    /// The address that proxies connect to.
     pub address: SocketAddr,
     pub inner_port: u16,
     pub ipv4: Ipv4Addr,
     pub ipv6: Option<Ipv6Addr>,
-    /// The index of its link in the router, which the kernel does not reuse.
+    /// The index of the backend's link in the router, which the kernel does not reuse.
     pub(crate) link: u32,
-    /// The group of that link, which selects its outbound rules.
+    /// The link's group, which selects its outbound rules.
     pub(crate) group: u32,
 }
 

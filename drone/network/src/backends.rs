@@ -1,4 +1,4 @@
-//! The life of a backend's address and link: spare, attached, retired, and free again.
+//! The lifecycle of a backend's address and link: spare, attached, retired, and free again.
 
 use crate::addresses::AddressPool;
 use crate::attachment::Attachment;
@@ -19,9 +19,9 @@ use tracing::warn;
 
 /// How many namespaces are prepared ahead. In a larger burst, each start creates its own.
 const SPARES: usize = 8;
-/// How long a link outlives its backend, so that the kernel can deliver what the backend wrote last.
+/// How long a link outlives its backend, so that the kernel can deliver the backend's last bytes.
 const LINGER: Duration = Duration::from_secs(3);
-/// From this many egress lists on, a new one replaces one that no backend uses.
+/// Once this many egress lists are loaded, a new list replaces an unused one.
 const EGRESS_LISTS_CACHED: usize = 256;
 
 /// A link in the router, and the address behind it.
@@ -34,11 +34,11 @@ pub struct BackendLink {
 #[derive(Debug, Default)]
 struct Attached {
     by_port: BTreeMap<u16, Attachment>,
-    /// The lists that this process has loaded, by link group.
+    /// The egress lists that this process has loaded, by link group.
     egress_lists: BTreeMap<u32, Vec<Destination>>,
 }
 
-/// Only `attached` is locked during calls to the kernel.
+/// The backends' addresses and links. Only the `attached` lock is held during calls to the kernel.
 #[derive(Debug)]
 pub struct Backends {
     layout: Layout,
@@ -52,7 +52,7 @@ pub struct Backends {
 }
 
 impl Backends {
-    /// Continues with the links that [`Router::recover`] has found.
+    /// Adopts the links that [`Router::recover`] has `found`.
     pub fn new(
         layout: Layout,
         router: Arc<Router>,
@@ -125,7 +125,7 @@ impl Backends {
         outbound: &Outbound,
     ) -> io::Result<Attachment> {
         let mut attached = self.attached.lock();
-        // The release of the port's previous backend may still be queued.
+        // Detach the port's previous backend, whose release may still be queued.
         self.detach(&mut attached, address.port());
         let attachment = Attachment {
             address,
@@ -141,7 +141,7 @@ impl Backends {
         Ok(attachment)
     }
 
-    /// Backends with the same egress list share a link group, so only the first of them waits for `nft`.
+    /// Returns the link group for `outbound`. Equal egress lists share a group, so only the first runs `nft`.
     fn group_for(&self, attached: &mut Attached, outbound: &Outbound) -> io::Result<u32> {
         let list = match outbound {
             Outbound::Nothing => return Ok(GROUP_CLOSED),
@@ -193,7 +193,7 @@ impl Backends {
         self.retired.lock().insert(ip, Instant::now());
     }
 
-    /// Frees an address only after its link and its tracked connections, which its next backend would
+    /// Frees retired addresses, after deleting their links and the conntrack entries a new backend would
     /// inherit.
     pub fn remove_retired(&self) -> io::Result<()> {
         let due: BTreeSet<Ipv4Addr> = self

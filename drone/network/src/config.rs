@@ -1,4 +1,4 @@
-//! What the drone tells the network.
+//! The configuration that the drone passes to the network.
 
 use ipnet::{IpNet, Ipv4Net};
 use std::io;
@@ -6,19 +6,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 
-/// Does what [`Command::output`] does, on the calling thread. The drone has its own, because it reaps every
-/// child that it does not know. The command's three standard streams are already set.
+/// Runs a command like [`Command::output`], with its standard streams already set. The drone supplies this,
+/// because it reaps every child that it does not know.
 pub type RunCommand = fn(&mut Command) -> io::Result<Output>;
 
 #[derive(Debug, Clone)]
 pub struct NetworkConfig {
-    /// Distinguishes the drones of one machine, and stays the same across restarts.
+    /// An id that distinguishes the drones of one machine, and stays the same across restarts.
     pub id: u32,
     /// The address at which proxies reach backends. Behind NAT, it is not one of the machine's.
     pub ip: IpAddr,
     /// Networks that reach backends' ports without a proxy.
     pub allow_inbound: Vec<IpNet>,
-    /// `None` chooses a free one. A router that is taken over keeps its subnet.
+    /// The backends' subnet; `None` chooses a free one. An adopted router keeps its subnet.
     pub subnet: Option<Ipv4Net>,
     pub backends: BackendKind,
     pub run: RunCommand,
@@ -30,27 +30,26 @@ pub enum BackendKind {
     Containers,
 }
 
-/// The cluster's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterAddresses {
-    /// Backends do not reach these.
+    /// The addresses of the cluster's machines, which backends must not reach.
     pub machines: Vec<IpAddr>,
-    /// Proxies connect to backends from these.
+    /// The source addresses from which proxies connect to backends.
     pub proxy_sources: Vec<IpAddr>,
-    /// Proxies serve visitors here, and so backends too.
+    /// The proxies' visitor-facing addresses, which backends may also connect to.
     pub proxy_listeners: Vec<SocketAddr>,
 }
 
-/// What a backend may connect to.
+/// The destinations that a backend may connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outbound {
-    /// Not even DNS.
+    /// No outbound connections, not even DNS.
     Nothing,
     /// DNS, the internet, the proxies, and these further destinations.
     Internet(Vec<Destination>),
 }
 
-/// Applies to TCP and UDP.
+/// A network and port range that a backend may reach by TCP and UDP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Destination {
     pub network: IpNet,

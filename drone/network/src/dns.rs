@@ -1,19 +1,19 @@
 //! The machine's resolvers, and the `resolv.conf` of backends.
 //!
-//! Backends query fixed addresses, which the machine translates. That reaches a resolver on the machine's
-//! loopback, and lets running backends follow a change of resolvers.
+//! Backends query fixed addresses, which the machine translates to its resolvers by NAT. This reaches a
+//! resolver on the machine's loopback, and lets running backends follow a change of resolvers.
 
 use crate::layout::{Layout, NAMESERVERS_MAX, in_family_of};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// systemd-resolved ignores queries that arrive on another link than `lo`, so backends use its upstreams.
+/// The systemd-resolved stub. It ignores queries from links other than `lo`, so backends use its upstreams.
 const SYSTEMD_STUB: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolvers {
     pub servers: Vec<IpAddr>,
-    /// The lines that backends get unchanged.
+    /// The `search`, `domain` and `options` lines, which backends get unchanged.
     options: Vec<String>,
 }
 
@@ -30,7 +30,7 @@ impl Resolvers {
             return upstreams;
         }
         if resolvers.servers.is_empty() {
-            // The C library's default. A resolver on ::1 usually listens there too.
+            // Fall back to 127.0.0.1, as the C library does. A resolver on ::1 usually listens there too.
             resolvers.servers.push(Ipv4Addr::LOCALHOST.into());
         }
         resolvers

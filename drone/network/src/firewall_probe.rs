@@ -1,7 +1,7 @@
 //! Tests whether the machine's firewalls let a backend's connection to the internet through.
 //!
-//! A scratch namespace, linked as a router is, begins a connection to an address that is reserved for documentation. A table of its
-//! own counts and drops the packets after the forward hook, so none leaves the machine.
+//! A scratch namespace, linked like a router, connects to an address that is reserved for documentation. A
+//! temporary table counts and drops the packets after the forward hook, so none leaves the machine.
 
 use crate::config::RunCommand;
 use crate::forwarding;
@@ -17,14 +17,14 @@ const TARGET: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 const PORT: u16 = 443;
 const INNER_LINK: &str = "probe";
 const MTU: u32 = 1280;
-/// A new link can take a second to carry packets.
+/// The number of connection attempts. A new link can take a second to carry packets.
 const ATTEMPTS: u32 = 12;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Says what to do if one of the `tables` blocks backends. They deny by default, and have refused our accepts. `source` must be an
-/// unused address, and `id` that of no drone.
+/// Returns advice if one of `tables`, which deny by default and refused our accept rules, blocks backends.
+/// `source` must be an unused address, and `id` must belong to no drone.
 pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> io::Result<Option<String>> {
-    // Connecting a UDP socket only chooses a route.
+    // Check for a route by connecting a UDP socket, which sends nothing.
     let has_route =
         || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|it| it.connect((TARGET, PORT))).is_ok();
     if tables.is_empty() || !has_route() || passes(run, &machine_name(id), source)? {
@@ -46,7 +46,7 @@ pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> i
 fn passes(run: RunCommand, name: &str, source: Ipv4Addr) -> io::Result<bool> {
     let links = Links::open()?;
     let probed = probe(run, &links, name, source);
-    // Drones delete a table of this name once its link is gone.
+    // Clean up. If this fails, a drone deletes the table once its link is gone.
     let removed = links.delete(name).and_then(|()| nftables::apply(run, &delete(name)));
     probed.and_then(|has_passed| removed.map(|()| has_passed))
 }
@@ -57,7 +57,8 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     links.add_veth(outer, VethEnd { name: INNER_LINK, mac: mac_of(source) }, &inside, MTU)?;
     let link = links.set_up(name)?;
     links.add_neighbour(link, source.into(), mac_of(source))?;
-    // A drone routes its whole subnet in this table, so the reverse path filter would not look further.
+    // Add the route to `local`: a drone routes its whole subnet there, so the reverse path filter stops
+    // there.
     links.add_route(libc::RT_TABLE_LOCAL, link, IpAddr::from(source).into(), None)?;
     links.find(name)?.iter().try_for_each(forwarding::enable_ipv4)?;
     let chain = format!("type filter hook postrouting priority filter; ip saddr {source} counter drop;");
@@ -70,7 +71,7 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     })?;
     for _ in 0..ATTEMPTS {
         namespace::run_in(&inside, || {
-            // It fails either way. A firewall that rejects makes it fail at once.
+            // The connect always fails. If it was rejected at once, sleep to keep the attempts spaced.
             let failed = TcpStream::connect_timeout(&SocketAddr::from((TARGET, PORT)), ATTEMPT_TIMEOUT).err();
             if failed.is_some_and(|error| error.kind() != io::ErrorKind::TimedOut) {
                 std::thread::sleep(ATTEMPT_TIMEOUT);

@@ -1,9 +1,9 @@
 //! Lets backends' traffic through the machine's other firewalls, such as Docker's and ufw's.
 //!
 //! A packet must pass every base chain, so an accept in our table does not override another table's drop.
-//! Each chain that denies by default therefore gets an accept for the drones' links, whose traffic the
-//! routers have filtered. Other chains are left alone, so an operator can restrict backends further. All
-//! drones of a machine share these rules.
+//! Each default-deny chain therefore gets an accept rule for the drones' links, whose traffic is already
+//! filtered. Other chains are left alone, so an operator can restrict backends further. All drones of a
+//! machine share these rules.
 
 use crate::config::RunCommand;
 use crate::kernel::{nftables, programs};
@@ -11,7 +11,7 @@ use crate::layout::NAME_PREFIX;
 use crate::rules::listing::{ListedChain, ListedTable};
 use std::{fs, io};
 
-/// Each hook that needs an accept, with the match in nftables and in iptables.
+/// Each hook that needs an accept rule, with its interface match in nftables and in iptables.
 const ACCEPTS: [(&str, &str, &str); 4] = [
     ("input", "iifname", "-i"),
     ("forward", "iifname", "-i"),
@@ -21,14 +21,14 @@ const ACCEPTS: [(&str, &str, &str); 4] = [
 /// How many unconditional jumps are followed in search of a final drop.
 const JUMPS_MAX: u32 = 3;
 
-/// Whether the accepts should exist.
+/// Whether the accept rules should exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accepts {
     Present,
     Absent,
 }
 
-/// Covers iptables too, unless that is the legacy variant. A table that refuses does not hold up the others.
+/// Adds or removes the accept rules in `tables`, which include non-legacy iptables. Continues after errors.
 pub fn update_nftables(run: RunCommand, tables: &[ListedTable], wanted: Accepts) -> io::Result<()> {
     let mut result = Ok(());
     for script in
@@ -39,7 +39,7 @@ pub fn update_nftables(run: RunCommand, tables: &[ListedTable], wanted: Accepts)
     result
 }
 
-/// The tables that deny by default and would refuse our accepts, as one does that another program owns.
+/// Returns the default-deny tables that would refuse our accept rules, as when another program owns them.
 pub fn refusing<'a, 'b>(run: RunCommand, tables: &'a [ListedTable<'b>]) -> Vec<&'a ListedTable<'b>> {
     let refuses = |table: &&ListedTable| {
         let script = nftables_changes(table, Accepts::Present);
@@ -50,7 +50,7 @@ pub fn refusing<'a, 'b>(run: RunCommand, tables: &'a [ListedTable<'b>]) -> Vec<&
 
 pub fn update_legacy(run: RunCommand, wanted: Accepts) -> io::Result<()> {
     for family in ["ip", "ip6"] {
-        // Listing a table that is not in use would create it.
+        // Check that the `filter` table exists first, since listing it would create it.
         let tables = fs::read_to_string(format!("/proc/thread-self/net/{family}_tables_names"));
         if !tables.is_ok_and(|tables| tables.lines().any(|table| table == "filter")) {
             continue;
@@ -72,7 +72,7 @@ fn nftables_changes(table: &ListedTable, wanted: Accepts) -> String {
         return script;
     }
     for (hook, link, _) in ACCEPTS {
-        // iptables reads and writes a rule of exactly this form.
+        // Use exactly the form of rule that iptables reads and writes.
         let accept = format!(r#"{link} "{NAME_PREFIX}*" counter accept"#);
         for chain in table.chains.iter().filter(|chain| chain.filter_hook == Some(hook)) {
             let path = format!("{} {} {}", table.family, table.name, chain.name);
@@ -105,7 +105,7 @@ fn denies_by_default(table: &ListedTable, chain: &ListedChain, jumps_left: u32) 
     chain.has_drop_policy || chain.rules.iter().any(|(rule, _)| denies_all(rule))
 }
 
-/// Takes the output of `iptables -S`, and returns the arguments of each command to run.
+/// Returns the arguments of each iptables command to run, given the `listing` from `iptables -S`.
 fn legacy_changes(listing: &str, wanted: Accepts) -> Vec<String> {
     let has = |start: String| listing.lines().any(|line| line.starts_with(&start));
     let change = |(hook, _, link): (&str, &str, &str)| {

@@ -1,8 +1,8 @@
-//! Turns on the machine's forwarding, and tells whether anyone else wants it.
+//! Enables IP forwarding on the machine, and detects whether another program wants it too.
 //!
-//! The kernel takes any value but 0 as "on". Drones write 2, and drop other traffic wherever they
-//! find that value. An operator or Docker writes 1, which lifts the restriction. So no file has to remember
-//! what the machine did before.
+//! The kernel treats any value but 0 as "on". Drones write 2, and drop other forwarded traffic wherever they
+//! find that value. An operator or Docker writes 1, which lifts the restriction. So no file has to record the
+//! machine's earlier state.
 
 use crate::kernel::links::Link;
 use crate::kernel::sysctl;
@@ -48,8 +48,8 @@ pub fn enable_ipv4(link: &Link) -> io::Result<()> {
     Ok(())
 }
 
-/// The switch makes every link a router's, and deletes its advertised routes unless `accept_ra` is 2. This
-/// prevents the second and reverts the first.
+/// Enables IPv6 forwarding. That puts every link in router mode, and deletes its advertised routes unless
+/// `accept_ra` is 2, so this sets `accept_ra` first and restores host mode afterwards.
 pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
     if ipv6()? != Forwarding::Off {
         return Ok(());
@@ -70,7 +70,7 @@ pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
     to_restore.iter().try_for_each(|(setting, value)| sysctl::set(setting, value))
 }
 
-/// Turns off what drones have turned on.
+/// Disables forwarding wherever only drones enabled it.
 pub fn disable(links: &[Link]) -> io::Result<()> {
     for setting in links.iter().map(ipv4_setting).chain([IPV6.to_owned()]) {
         if read(&setting)? == Forwarding::ForDrones {

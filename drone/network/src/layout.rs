@@ -8,23 +8,23 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
-/// Starts the name of each drone's link and table on the machine.
+/// The name prefix of each drone's link and table on the machine.
 pub const NAME_PREFIX: &str = "hfnet-";
-/// The C library uses no more name servers than this.
+/// The maximum number of name servers that the C library uses.
 pub const NAMESERVERS_MAX: usize = 3;
 
-/// The first is reserved for benchmarks, so it hides neither a private network nor a public one.
+/// The ranges to choose a subnet from. The first is reserved for benchmarks, so it hides no real network.
 const DEFAULT_RANGES: [Ipv4Net; 2] = [
     Ipv4Net::new_assert(Ipv4Addr::new(198, 18, 0, 0), 15),
     Ipv4Net::new_assert(Ipv4Addr::new(10, 240, 0, 0), 12),
 ];
 const DEFAULT_PREFIX_LENGTH: u8 = 17;
 const PREFIX_LENGTHS: RangeInclusive<u8> = 16..=24;
-/// A shorter prefix is a part of a default route, such as a VPN's `128.0.0.0/1`.
+/// Routes with a shorter prefix are ignored as parts of a default route, such as a VPN's `128.0.0.0/1`.
 const USED_PREFIX_LENGTH_MIN: u8 = 8;
 const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd68, 0x6f6c, 0x6466, 0, 0, 0, 0, 0);
 
-/// What a container engine needs for a macvlan network whose frames all go to the router.
+/// The settings that a container engine needs for a macvlan network whose frames all go to the router.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trunk {
     /// The name of the link on the machine.
@@ -43,7 +43,7 @@ pub fn trunk_name(id: u32) -> String {
     format!("hftrk-{id:08x}")
 }
 
-/// Docker derives a container's hardware address in the same way.
+/// Derives a MAC address from `ip`, in the same way as Docker does for a container.
 pub fn mac_of(ip: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = ip.octets();
     [0x02, 0x42, a, b, c, d]
@@ -109,12 +109,12 @@ impl Layout {
         self.address(1)
     }
 
-    /// The machine translates these addresses to those of its resolvers.
+    /// Returns the addresses that backends use for DNS, which the machine translates to its resolvers.
     pub fn nameservers(&self) -> [Ipv4Addr; NAMESERVERS_MAX] {
         [53, 54, 55].map(|offset| self.address(offset))
     }
 
-    /// The sources with which a drone, and a check beside it, test the machine's firewall.
+    /// Returns the source addresses for firewall probes: one for the drone, and one for a concurrent check.
     pub fn probe_sources(&self) -> [Ipv4Addr; 2] {
         [100, 101].map(|offset| self.address(offset))
     }

@@ -1,4 +1,4 @@
-//! The network of isolated backends: a namespace for each, and the rules for what enters and leaves it.
+//! The network of isolated backends: a namespace for each, and the firewall rules for its traffic.
 //!
 //! ```text
 //!  backend           router namespace                 machine
@@ -6,12 +6,12 @@
 //!  eth0 ──────────── b8 ─┴─ filter ── uplink ──────── hfnet-ID ── address translation ── eth0
 //! ```
 //!
-//! The filter is in a namespace of its own, the *router*, where no change to the machine's firewall reaches
-//! it. The machine only translates addresses, so the loss of its rules opens no way out of a backend.
+//! The filter runs in its own namespace, the *router*, so changes to the machine's firewall cannot affect it.
+//! The machine only does NAT, so losing its rules cannot break a backend's isolation.
 //!
-//! Only descriptors and processes hold the namespaces. Each guard holds the router, so traffic continues
-//! without the drone, and the kernel removes every link after the last of them. Nothing is stored on disk:
-//! the next drone reads the state from the router.
+//! Only descriptors and processes keep the namespaces alive. Each guard holds the router, so traffic
+//! continues without the drone, and the kernel removes all links when the last holder exits. Nothing is
+//! stored on disk: the next drone reads the state from the router.
 //!
 //! Start with `rules/`, which has both rulesets, and continue with `network.rs`.
 

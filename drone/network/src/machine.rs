@@ -1,4 +1,4 @@
-//! Keeps the machine's own namespace as the drone needs it, whatever other programs change there.
+//! Maintains the drone's rules and settings in the machine's namespace, and repairs other programs' changes.
 
 use crate::attachment::Attachment;
 use crate::config::{NetworkConfig, RunCommand};
@@ -29,9 +29,9 @@ pub struct Machine {
     ips: BTreeSet<IpAddr>,
     table: NftTable,
     state: Mutex<TableState>,
-    /// The failures to open other firewalls that have been logged, by the kind of firewall.
+    /// The last logged error from adding accept rules, for each kind of firewall.
     firewall_errors: Mutex<BTreeMap<&'static str, String>>,
-    /// The tables that have refused our accepts, as they were at the last test, and its result.
+    /// The tables that refused our accept rules, as of the last firewall probe, and that probe's result.
     tested_firewall: Mutex<(String, Option<String>)>,
 }
 
@@ -39,18 +39,18 @@ pub struct Machine {
 struct TableState {
     facts: MachineFacts,
     ports: BTreeMap<u16, SocketAddr>,
-    /// `None` while the kernel's table may differ from `facts` and `ports`.
+    /// The table as last loaded; `None` while the kernel's table may differ from `facts` and `ports`.
     loaded: Option<LoadedTable>,
     /// Counts the loads, to recognise a listing that is older than the table.
     loads: u64,
-    /// The ruleset's generation, provided that only our ports have changed since it was last verified.
+    /// The expected ruleset generation. If the kernel's matches, only our ports changed since the last check.
     generation: Option<u32>,
 }
 
 #[derive(Debug)]
 struct LoadedTable {
     rule_count: usize,
-    /// Known from the first listing on. A saved ruleset that is restored has our rules, but outdated ports.
+    /// The table's handle, once it has been listed. A new handle reveals a restored ruleset with stale ports.
     handle: Option<u64>,
 }
 
@@ -70,7 +70,7 @@ impl TableState {
 }
 
 impl Machine {
-    /// Changes nothing before the first [`Self::follow`].
+    /// Opens the kernel interfaces. Nothing is changed before the first [`Self::follow`].
     pub fn new(config: &NetworkConfig, layout: Layout, attachments: &[Attachment]) -> io::Result<Self> {
         let ports =
             attachments.iter().map(|attachment| (attachment.address.port(), attachment.inner())).collect();
@@ -101,7 +101,8 @@ impl Machine {
         if state.loaded.is_none() { self.load(&mut state) } else { Ok(()) }
     }
 
-    /// After a failure, the next [`Self::repair_ruleset`] loads the table without the port.
+    /// Removes a port's NAT mapping. On failure, the next [`Self::repair_ruleset`] reloads the table without
+    /// it.
     pub fn unpublish(&self, port: u16) {
         let mut state = self.state.lock();
         if let Some(inner) = state.ports.remove(&port) {
@@ -116,7 +117,7 @@ impl Machine {
         nftables::apply(self.run, &script)?;
         let rule_count = listing::parse(&script).iter().map(ListedTable::rule_count).sum();
         state.loaded = Some(LoadedTable { rule_count, handle: None });
-        // A flow that began without the table would stay untranslated for as long as it retries.
+        // Delete flows that began without the table, which would stay untranslated for as long as they retry.
         self.conntrack.delete(|flow| {
             !flow.is_translated && !flow.has_reply && self.layout.backend_of(flow.client).is_some()
         })
@@ -134,7 +135,7 @@ impl Machine {
             }
         }
         blackholes::replace(&wanted_blackholes(&facts, &links, addresses))?;
-        // Forwarding is turned on only after it is restricted.
+        // Enable forwarding only after the restrictions are in place.
         if facts.restricts_ipv6 {
             forwarding::enable_ipv6(&links)?;
         }
@@ -181,7 +182,8 @@ impl Machine {
         })
     }
 
-    /// Restores the table and the accepts in other tables. Costs one request unless the ruleset has changed.
+    /// Restores our table and the accept rules in other tables. Costs one request unless the ruleset has
+    /// changed.
     pub fn repair_ruleset(&self) -> io::Result<()> {
         let loads = {
             let mut state = self.state.lock();
@@ -196,7 +198,7 @@ impl Machine {
     }
 
     fn verify_ruleset(&self, loads: u64) -> io::Result<()> {
-        // A large ruleset takes long to list, so starts continue meanwhile.
+        // List without the lock, so that backends can start while a large ruleset is read.
         let text = nftables::list(self.run)?;
         let tables = listing::parse(&text);
         let name = machine_name(self.layout.id);
@@ -217,7 +219,8 @@ impl Machine {
         delete_orphaned_tables(self.run, &self.links, &tables)
     }
 
-    /// The test changes the ruleset, so it is repeated only if one of these tables has changed.
+    /// Probes whether the `refusing` tables block backends. Runs only if they changed, as it alters the
+    /// ruleset.
     fn test_firewall(&self, refusing: &[&ListedTable]) {
         let rules = format!("{refusing:?}");
         if self.tested_firewall.lock().0 == rules {
@@ -233,7 +236,7 @@ impl Machine {
         *self.tested_firewall.lock() = (rules, problem);
     }
 
-    /// Says which firewall keeps backends from the internet, and what to do.
+    /// Returns which firewall blocks backends from the internet, and how to fix it.
     pub fn firewall_problem(&self) -> Option<String> {
         self.tested_firewall.lock().1.clone()
     }
@@ -242,7 +245,7 @@ impl Machine {
         self.log_firewall("iptables-legacy", firewalls::update_legacy(self.run, Accepts::Present));
     }
 
-    /// A firewall that refuses our accepts may have the operator's own, so the drone continues.
+    /// Logs a new failure to add accept rules. It is not fatal, since the operator may have added their own.
     fn log_firewall(&self, firewall: &'static str, result: io::Result<()>) {
         if let Err(error) = result
             && self.firewall_errors.lock().insert(firewall, error.to_string()) != Some(error.to_string())
@@ -252,8 +255,8 @@ impl Machine {
     }
 }
 
-/// Repeats the table's restriction of forwarding as routing rules. A flush removes the table, and
-/// systemd-networkd removes foreign routing rules, so neither is enough by itself.
+/// Returns routing rules that duplicate the table's forwarding restriction. Both are needed, since a flush
+/// removes the table and systemd-networkd removes foreign routing rules.
 fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
     let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6: BTreeSet<u32> =
@@ -285,10 +288,10 @@ fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]
     Ok(())
 }
 
-/// Removes what a drone with this id has left on the machine, if anything. It must have no isolated backend.
+/// Removes any network state that the drone `id` left on the machine. It must have no isolated backend.
 pub fn remove_leftovers(id: u32, run: RunCommand) -> io::Result<()> {
     let has_table = NftTable::open(&machine_name(id)).is_ok_and(|table| table.exists());
-    // After a flush, only the routing rules are left.
+    // Check the routing rules too, since only they survive a ruleset flush.
     if has_table || blackholes::list().is_ok_and(|rules| !rules.is_empty()) {
         remove(id, run)
     } else {
@@ -296,7 +299,7 @@ pub fn remove_leftovers(id: u32, run: RunCommand) -> io::Result<()> {
     }
 }
 
-/// Removes a drone's links and table. The machine's last drone also removes what all of them share.
+/// Removes a drone's links and table. The machine's last drone also removes the shared rules and settings.
 pub fn remove(id: u32, run: RunCommand) -> io::Result<()> {
     let _lock = namespace::lock()?;
     let links = Links::open()?;

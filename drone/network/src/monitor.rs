@@ -1,4 +1,4 @@
-//! Follows the addresses of the machine and the cluster, and the machine's resolvers and links.
+//! Keeps the rules up to date with the addresses, resolvers and links of the machine and the cluster.
 
 use crate::config::{BackendKind, ClusterAddresses, NetworkConfig};
 use crate::dns::Resolvers;
@@ -14,9 +14,9 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct KnownAddresses {
     own: BTreeSet<IpAddr>,
-    /// Until a controller has sent them, the router keeps those of the previous drone.
+    /// The cluster's addresses. Until a controller sends them, the router keeps the previous drone's.
     cluster: Option<ClusterAddresses>,
-    /// Whether the router has these addresses.
+    /// Whether these addresses have been loaded into the router.
     are_applied: bool,
 }
 
@@ -45,7 +45,7 @@ impl Monitor {
         }
         let addresses = self.machine.links.addresses()?;
         let own = addresses.iter().map(|address| address.network.addr()).chain([self.config.ip]);
-        // Link-local addresses are never routed, and come and go with other programs' containers.
+        // Skip link-local addresses, which are never routed and change with other programs' containers.
         self.set_own(own.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())).collect())?;
         let resolvers = Resolvers::read();
         self.machine.follow(&addresses, &resolvers)?;

@@ -19,11 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const RULESET_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Legacy iptables has no generation number, so each poll starts a program.
+/// The poll interval for legacy iptables. It has no generation number, so each poll must run a program.
 const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Tries everything that a drone needs in a scratch namespace, and changes nothing on the machine.
+/// Checks that isolation works, by setting it up in a scratch namespace. Changes nothing on the machine.
 pub fn check(config: &NetworkConfig) -> io::Result<()> {
     survey::layout(config, None, NAME_PREFIX)?;
     namespace::run_in_new(|| {
@@ -36,7 +36,7 @@ pub fn check(config: &NetworkConfig) -> io::Result<()> {
     })
 }
 
-/// Says which of the machine's firewalls would keep backends from the internet, and what to do. It leaves the machine as it was.
+/// Returns which firewall would block backends from the internet, and how to fix it. Leaves no changes.
 pub fn check_firewall(config: &NetworkConfig) -> io::Result<Option<String>> {
     let [_, source] = survey::layout(config, None, NAME_PREFIX)?.probe_sources();
     let text = nftables::list(config.run)?;
@@ -45,8 +45,8 @@ pub fn check_firewall(config: &NetworkConfig) -> io::Result<Option<String>> {
     firewall_probe::problem(config.run, &names, config.id, source)
 }
 
-/// Dropping this leaves the attached backends connected, for the next drone. Methods that return a `Result`
-/// block, and must be called in the network namespace in which it was opened.
+/// A drone's network. Dropping it leaves the attached backends connected, for the next drone. Methods that
+/// return a `Result` block, and must be called in the network namespace in which it was opened.
 #[derive(Debug)]
 pub struct Network {
     layout: Layout,
@@ -61,7 +61,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// `earlier` is the router of the previous drone, if a guard still holds it.
+    /// Sets up the network. `earlier` is the previous drone's router to adopt, if a guard still holds it.
     pub fn open(config: NetworkConfig, earlier: Option<OwnedFd>) -> io::Result<Self> {
         let _lock = namespace::lock()?;
         let kept_subnet = earlier.as_ref().map(router::subnet_of).transpose()?;
@@ -107,7 +107,7 @@ impl Network {
     ) -> io::Result<(Attachment, OwnedFd)> {
         let (link, namespace) = self.backends.take_namespace()?;
         let attachment = self.backends.attach(link, address, inner_port, outbound)?;
-        // Replacing each spare at once would compete with the start that took it.
+        // Refill the spares only when few are left, since refilling competes with the backend's start.
         if self.backends.is_short_of_spares() {
             self.turnover.wake();
         }
@@ -125,7 +125,8 @@ impl Network {
         self.backends.attach(self.backends.new_container_link()?, address, inner_port, outbound)
     }
 
-    /// Includes those of the previous drone. The caller releases the ones that it does not adopt.
+    /// Returns all attachments, including the previous drone's. The caller must release any it does not
+    /// adopt.
     pub fn attachments(&self) -> Vec<Attachment> {
         self.backends.attachments()
     }
@@ -136,12 +137,13 @@ impl Network {
         self.turnover.wake();
     }
 
-    /// Applies to new connections. After a failure, the network keeps trying by itself.
+    /// Sets the cluster's addresses for new connections. A failure is retried in the background.
     pub fn set_cluster(&self, cluster: ClusterAddresses) -> io::Result<()> {
         self.monitor.set_cluster(cluster)
     }
 
-    /// Says why the network cannot be maintained, or does not let backends out. The text stays the same while the failure lasts.
+    /// Returns why the network cannot be maintained or blocks backends. The text is stable while the failure
+    /// lasts.
     pub fn problem(&self) -> Option<String> {
         self.workers().find_map(Worker::problem).or_else(|| self.machine.firewall_problem())
     }

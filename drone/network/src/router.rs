@@ -1,8 +1,8 @@
 //! The router namespace, and its links to the machine and to backends.
 //!
-//! The links also hold what the next drone needs, so their labels are a format. The alias of `lo` is the
-//! subnet. A backend's link is named `b` and its IPv4 address in hexadecimal. While the backend is attached,
-//! the alias is its public address and its inner port, and readers ignore further words.
+//! The links' labels store the state for the next drone, so they are a stable format. The alias of `lo` is
+//! the subnet. A backend's link is named `b` plus its IPv4 address in hexadecimal. While the backend is
+//! attached, the link's alias is its public address and inner port; readers ignore further words.
 
 use crate::attachment::Attachment;
 use crate::config::{NetworkConfig, RunCommand};
@@ -29,15 +29,15 @@ const CONNECTIONS_MIN: u32 = 1024;
 const ROUTER_SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
-    // Each backend gets a table of TCP connections of its own, which idle detection lists 20 times faster.
+    // Give each backend its own TCP connection table, which idle detection lists 20 times faster.
     ("ipv4/tcp_child_ehash_entries", "4096"),
-    // The two ends check sequence numbers themselves.
+    // Relax conntrack's checks, since both ends validate sequence numbers themselves.
     ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
     ("netfilter/nf_conntrack_checksum", "0"),
 ];
 const BACKEND_SETTINGS: [(&str, &str); 2] = [
     ("ipv4/ip_unprivileged_port_start", "0"),
-    // The default follows the size of the table of connections, and would be 128.
+    // Raise the SYN backlog, whose default scales with the connection table and would be only 128.
     ("ipv4/tcp_max_syn_backlog", "1024"),
 ];
 
@@ -52,14 +52,14 @@ pub fn subnet_of(router: &OwnedFd) -> io::Result<Ipv4Net> {
     subnet.ok_or_else(|| io::Error::other("the network namespace that a guard holds is not a drone's router"))
 }
 
-/// Gives a link, or with `default` all later ones, no IPv6 address but those that we add.
+/// Disables IPv6 autoconfiguration on `link`, or on all future links if it is `default`.
 fn configure_ipv6(layout: &Layout, link: &str) -> io::Result<()> {
     sysctl::set(&format!("ipv6/conf/{link}/addr_gen_mode"), "1")?;
     sysctl::set(&format!("ipv6/conf/{link}/accept_ra"), "0")?;
     sysctl::set(&format!("ipv6/conf/{link}/disable_ipv6"), if layout.has_ipv6 { "0" } else { "1" })
 }
 
-/// What is routed through the other end of a link.
+/// The destinations that are routed through the other end of a link.
 #[derive(Debug, Clone, Copy)]
 enum Routed {
     Nothing,
@@ -84,7 +84,7 @@ impl Router {
             let links = Links::open()?;
             links.set_up("lo")?;
             links.label(LOOPBACK, GROUP_CLOSED, &layout.subnet.to_string())?;
-            // A first request loads the kernel's module, and with it the settings below `netfilter`.
+            // Make a first request, which loads the conntrack module and so creates the `netfilter` sysctls.
             let conntrack = Conntrack::open()?;
             conntrack.delete(|_| false)?;
             let tracked_max =
@@ -113,13 +113,13 @@ impl Router {
         self.ensure_veth(machine, &name, UPLINK)?;
         configure_ipv6(&self.layout, &name)?;
         sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
-        // For `--ip 127.0.0.1` and resolvers on the loopback. The router forwards nothing to such addresses.
+        // Allow `--ip 127.0.0.1` and resolvers on loopback. The router forwards nothing to such addresses.
         sysctl::set(&format!("ipv4/conf/{name}/route_localnet"), "1")?;
         let outside = self.layout.machine();
         let gateway = self.layout.gateway();
         let link = self.configure(machine, &name, Some(outside), gateway, Routed::Subnet)?;
-        // Other programs look for used subnets in `main`, but only `local` comes before all routing rules:
-        // ours that restrict forwarding, and those of a VPN.
+        // Also route the subnet in `local`, the only table that precedes all routing rules, ours and a VPN's.
+        // The route in `main` shows other programs that the subnet is in use.
         for subnet in self.layout.subnets() {
             let gateway = in_family_of(subnet.addr(), gateway);
             machine.add_route(libc::RT_TABLE_LOCAL, link, gateway.into(), None)?;
@@ -141,7 +141,7 @@ impl Router {
         if machine.find(outer)?.is_some() && self.links.find(inner)?.is_some() {
             return Ok(());
         }
-        // The kernel may not have removed the link of an earlier router yet.
+        // Delete any stale link, since the kernel may not have removed an earlier router's yet.
         machine.delete(outer)?;
         self.links.delete(inner)?;
         let outer = VethEnd { name: outer, mac: mac_of(self.layout.machine()) };
@@ -149,7 +149,7 @@ impl Router {
         machine.add_veth(outer, inner, &self.namespace, self.layout.mtu)
     }
 
-    /// Brings up one end of a link in each family, and returns its index.
+    /// Brings up one end of a link with its addresses and routes in each family, and returns its index.
     fn configure(
         &self,
         links: &Links,
@@ -197,7 +197,7 @@ impl Router {
             self.configure(&links, BACKEND_LINK, Some(ip), gateway, Routed::Everything)?;
             Ok((self.configure(&self.links, &name, None, ip, Routed::Nothing)?, namespace::current()?))
         };
-        // A new namespace takes `tcp_child_ehash_entries` from the one in which it is created.
+        // Create the namespace from inside the router, so that it inherits `tcp_child_ehash_entries`.
         namespace::run_in(&self.namespace, || namespace::run_in_new(set_up))
     }
 
@@ -217,16 +217,16 @@ impl Router {
             .cannot("open a backend's port")
     }
 
-    /// Refuses new connections in both directions.
+    /// Closes a backend's link to new connections in both directions.
     pub fn detach(&self, attachment: &Attachment) -> io::Result<()> {
         let port = Datum::LinkAndPort(attachment.link, attachment.inner_port);
         self.table.remove(OPEN_PORTS, port).tolerate(libc::ENOENT)?;
         self.links.label(attachment.link, GROUP_CLOSED, "").tolerate(libc::ENODEV).map(drop)
     }
 
-    /// Deletes those of these backends' links that have not gone with their namespaces.
+    /// Deletes the links of `backends`, unless they already disappeared with their namespaces.
     pub fn delete_links(&self, backends: &BTreeSet<Ipv4Addr>) -> io::Result<()> {
-        // With a socket of its own, so that starts do not wait for it.
+        // Use a separate netlink socket, so that backend starts do not wait for the deletion.
         let links = namespace::run_in(&self.namespace, Links::open)?;
         for ip in backends {
             if let Some(link) = links.find(&link_name(*ip))? {
@@ -236,8 +236,8 @@ impl Router {
         links.delete_group(GROUP_DELETED)
     }
 
-    /// Returns the address of each backend's link that an earlier drone has left, with its attachment if it
-    /// has one. Closes the ports of links that have gone meanwhile.
+    /// Returns the address of each backend link left by an earlier drone, with its attachment if it has one.
+    /// Also closes the ports of links that no longer exist.
     pub fn recover(&self) -> io::Result<BTreeMap<Ipv4Addr, Option<Attachment>>> {
         let links = self.links.list()?;
         let indexes: BTreeSet<u32> = links.iter().map(|link| link.index).collect();

@@ -9,18 +9,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// IPv6 needs this much.
+/// The minimum MTU that IPv6 requires.
 const MTU_MIN: u32 = 1280;
 const MTU_MAX: u32 = 1500;
 
-/// `kept` is the subnet of a router that is taken over. The subnets of links whose names start with
-/// `ignored_links` count as free.
+/// Chooses the subnet, MTU and IPv6 support. `kept` is the subnet of an adopted router. The subnets of links
+/// whose names start with `ignored_links` count as free.
 pub fn layout(config: &NetworkConfig, kept: Option<Ipv4Net>, ignored_links: &str) -> io::Result<Layout> {
     if config.ip == Ipv6Addr::LOCALHOST {
         return Err(io::Error::other("the kernel cannot forward from --ip ::1 to a backend: use 127.0.0.1"));
     }
     let socket = Links::open()?;
-    // The links come first, so that one which disappears meanwhile leaves no route of an unknown link.
+    // List the links before the routes, so that a link that disappears meanwhile leaves no orphaned route.
     let links = socket.list()?;
     let named = |prefix: &str| -> BTreeSet<u32> {
         links.iter().filter(|link| link.name.starts_with(prefix)).map(|link| link.index).collect()

@@ -9,9 +9,9 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// A single failure is often a race with another program's change.
+/// Consecutive failures before a problem is reported. A single failure is often a race with another program.
 const FAILURES_BEFORE_PROBLEM: u32 = 3;
-/// A job that fails after this long has hung, and waiting for more failures would take minutes.
+/// A job that fails after this long has hung, and is reported at once.
 const HANG_MIN: Duration = Duration::from_secs(10);
 /// A slow job pauses this many times as long as it ran, up to [`PAUSE_MAX`], which bounds its share of a CPU.
 const PAUSE_FACTOR: u32 = 4;
@@ -60,7 +60,7 @@ impl Worker {
         Ok(Self { running: Mutex::new(Some((waker, thread))), problem })
     }
 
-    /// Ends the current or the next pause.
+    /// Makes the job run again without waiting for its interval.
     pub fn wake(&self) {
         if let Some((waker, _)) = &*self.running.lock() {
             let _ = waker.try_send(());
@@ -71,7 +71,7 @@ impl Worker {
         self.problem.lock().clone()
     }
 
-    /// Waits for a job that is running or has been woken.
+    /// Stops the thread, after waiting for a job that is running or has been woken.
     pub fn stop(&self) {
         let running = self.running.lock().take();
         if let Some((waker, thread)) = running {

@@ -1,4 +1,4 @@
-//! Routing rules that discard what arrives on a link, unless the table `local` has a route for it.
+//! Routing rules that discard the packets arriving on a link, unless the `local` table has a route for them.
 
 use super::errors::IoResultExt;
 use super::netlink::{ACK, Body, CREATE, DUMP, Netlink, Value, request};
@@ -10,9 +10,9 @@ const FRA_PRIORITY: u16 = 6;
 const FRA_PROTOCOL: u16 = 21;
 const FR_ACT_BLACKHOLE: u8 = 6;
 const FIB_RULE_HDR_BYTES: usize = 12;
-/// Comes just before the table `main`.
+/// The rules' priority, just before the lookup in the `main` table.
 const PRIORITY: u32 = 32_765;
-/// Marks the rules of drones. No routing daemon has this number.
+/// The protocol number that marks the drones' rules. No routing daemon uses it.
 const PROTOCOL: u8 = 104;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,7 +43,7 @@ pub fn list() -> io::Result<BTreeSet<Blackhole>> {
     rules.cannot("list routing rules").map(BTreeSet::from_iter)
 }
 
-/// Makes `wanted` the only such rules. Another drone may be doing the same.
+/// Adds and deletes blackhole rules to match `wanted`. Tolerates another drone doing the same.
 pub fn replace(wanted: &BTreeSet<Blackhole>) -> io::Result<()> {
     let socket = Netlink::open(libc::NETLINK_ROUTE)?;
     let present = list()?;

@@ -55,7 +55,7 @@ impl Conntrack {
             if !matches(flow) {
                 return None;
             }
-            // The id spares a newer flow with the same addresses and ports.
+            // Delete by id, so that a newer flow with the same addresses and ports is not affected.
             let header = Body(vec![*body.0.first()?, 0, 0, 0]);
             let body = header.nested(CTA_TUPLE_ORIG, Body(original.0.to_vec())).bytes(CTA_ID, get(CTA_ID)?.0);
             Some(request(IPCTNL_MSG_CT_DELETE, ACK, body))

@@ -7,7 +7,7 @@ pub trait IoResultExt<T> {
     /// Prefixes an error with "cannot" and the action.
     fn cannot(self, action: impl Display) -> io::Result<T>;
 
-    /// Turns this error code into `None`.
+    /// Turns the OS error `code` into `Ok(None)`.
     fn tolerate(self, code: i32) -> io::Result<Option<T>>;
 }
 

@@ -42,18 +42,17 @@ pub struct LinkAddress {
 #[derive(Debug)]
 pub struct KernelRoute {
     pub link: Option<u32>,
-    /// `None` for a default route.
+    /// The destination; `None` for a default route.
     pub destination: Option<IpNet>,
 }
 
-/// One end of a new veth pair.
 #[derive(Debug, Clone, Copy)]
 pub struct VethEnd<'a> {
     pub name: &'a str,
     pub mac: Mac,
 }
 
-/// An `ifinfomsg` that sets these flags and leaves the others.
+/// Builds an `ifinfomsg` that sets `flags` and leaves the other flags unchanged.
 fn link_header(index: u32, flags: i32) -> Body {
     Body([[0; 4], index.to_ne_bytes(), flags.to_ne_bytes(), flags.to_ne_bytes()].concat())
 }
@@ -95,7 +94,7 @@ fn parse_route(body: Value) -> Option<KernelRoute> {
     Some(KernelRoute { link: get(libc::RTA_OIF).and_then(Value::number), destination })
 }
 
-/// Adding an address or a route that exists succeeds, and so does deleting a link that is gone.
+/// An rtnetlink socket. Adding an address or route, and deleting a link, are idempotent.
 #[derive(Debug)]
 pub struct Links(Netlink);
 
@@ -125,7 +124,7 @@ impl Links {
         Ok(links.cannot(format_args!("look up the link {name}"))?.and_then(|mut links| links.pop()))
     }
 
-    /// Returns the link's index.
+    /// Brings the link up, and returns its index.
     pub fn set_up(&self, name: &str) -> io::Result<u32> {
         let body = link_header(0, libc::IFF_UP).text(libc::IFLA_IFNAME, name);
         self.0
@@ -135,15 +134,15 @@ impl Links {
         Ok(link.index)
     }
 
-    /// Fails with `ENODEV` if the link is gone.
+    /// Sets a link's group and alias. Fails with `ENODEV` if the link is gone.
     pub fn label(&self, link: u32, group: u32, alias: &str) -> io::Result<()> {
         let body = link_header(link, 0).number(libc::IFLA_GROUP, group).text(libc::IFLA_IFALIAS, alias);
         self.0.change(&request(libc::RTM_SETLINK, ACK, body))
     }
 
-    /// Creates a pair whose ends are down and do not use ARP.
+    /// Creates a veth pair whose ends are down and do not use ARP.
     pub fn add_veth(&self, here: VethEnd, there: VethEnd, namespace: &OwnedFd, mtu: u32) -> io::Result<()> {
-        // By default, each end allocates queues for every CPU.
+        // Use one queue per end, since by default each end allocates queues for every CPU.
         let end = |end: VethEnd| {
             link_header(0, libc::IFF_NOARP)
                 .text(libc::IFLA_IFNAME, end.name)
@@ -158,7 +157,7 @@ impl Links {
         self.0.change(&request(libc::RTM_NEWLINK, CREATE, body)).cannot("create a veth pair")
     }
 
-    /// Creates a link that receives those frames of `parent` that come from `source`.
+    /// Creates a macvlan link that receives the frames of `parent` that come from `source`.
     pub fn add_macvlan(&self, name: &str, parent: u32, source: Mac) -> io::Result<()> {
         let data = Body::default()
             .number(IFLA_MACVLAN_MODE, MACVLAN_MODE_SOURCE)
@@ -175,7 +174,7 @@ impl Links {
         self.delete_matching(link_header(0, 0).text(libc::IFLA_IFNAME, name))
     }
 
-    /// Takes about as long as deleting one link: tens of milliseconds.
+    /// Deletes all links in `group`. This takes about as long as deleting one link: tens of milliseconds.
     pub fn delete_group(&self, group: u32) -> io::Result<()> {
         self.delete_matching(link_header(0, 0).number(libc::IFLA_GROUP, group))
     }

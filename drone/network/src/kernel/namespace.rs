@@ -37,8 +37,8 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Re
     })
 }
 
-/// Makes the drones of the current namespace set up and remove their networks one at a time. Any user can
-/// take this lock, so the caller continues without it after a timeout.
+/// Takes the lock that serialises the drones' network setup and removal. Any user can hold this lock, so
+/// after a timeout it returns `None` and the caller proceeds without it.
 pub fn lock() -> io::Result<Option<Flock<OwnedFd>>> {
     let began = Instant::now();
     while began.elapsed() < LOCK_TIMEOUT {

@@ -13,9 +13,9 @@ pub const DUMP: i32 = libc::NLM_F_DUMP;
 
 const HEADER_BYTES: usize = 16;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
-/// The kernel sends no larger datagram.
+/// The largest datagram that the kernel sends.
 const DATAGRAM_BYTES_MAX: usize = 32 * 1024;
-/// How often a dump is started again because its subject changed meanwhile.
+/// How many times a dump is attempted if concurrent changes interrupt it.
 const DUMP_ATTEMPTS_MAX: usize = 100;
 
 /// The body of a request or of a nested attribute: an optional C struct, and then attributes.
@@ -64,7 +64,6 @@ impl Value<'_> {
         self.0.get(bytes..).map(Self)
     }
 
-    /// Iterates over the kind and the value of each attribute.
     pub fn attributes(mut self) -> impl Iterator<Item = (u16, Self)> {
         std::iter::from_fn(move || {
             let length = usize::from(self.short()?);
@@ -97,7 +96,6 @@ impl Value<'_> {
     }
 }
 
-/// Encodes one request.
 pub fn request(kind: u16, flags: i32, body: Body) -> Vec<u8> {
     let length = (HEADER_BYTES + body.0.len()) as u32;
     let flags = (flags | libc::NLM_F_REQUEST) as u16;
@@ -130,7 +128,7 @@ pub struct Netlink(Mutex<Socket>);
 
 impl Netlink {
     pub fn open(protocol: i32) -> io::Result<Self> {
-        // The kernel responds within our own system calls, so there is never anything to wait for.
+        // Reads never need to block, because the kernel responds within our own system calls.
         let socket = Socket::new(libc::AF_NETLINK.into(), Type::DGRAM, Some(protocol.into()))
             .cannot("open a netlink socket")?;
         socket.set_nonblocking(true)?;
@@ -141,7 +139,7 @@ impl Netlink {
         self.query(request, |_| Some(())).map(drop)
     }
 
-    /// Returns the responses that `parse` accepts.
+    /// Sends `request`, and returns the responses that `parse` accepts.
     pub fn query<T>(&self, request: &[u8], parse: impl Fn(Value) -> Option<T>) -> io::Result<Vec<T>> {
         let mut socket = self.0.lock();
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
@@ -150,7 +148,7 @@ impl Netlink {
             let mut items = Vec::new();
             let mut flags = 0;
             let mut code = 0;
-            // Reads on after an error, so that the next request finds the socket empty.
+            // Drain the socket even after an error, so that the next request finds it empty.
             while let Some(length) = socket.read(&mut buffer).tolerate(libc::EAGAIN)? {
                 for response in responses(Value(&buffer[..length])) {
                     flags |= response.flags;

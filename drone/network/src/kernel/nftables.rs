@@ -1,5 +1,5 @@
-//! nftables. Rules go through the program `nft`. The elements that change with each backend go through
-//! netlink, because starting `nft` would take longer than the rest of a wake.
+//! The nftables interface. Rules go through the program `nft`. Per-backend set elements go through netlink,
+//! because running `nft` would take longer than the rest of a backend's start.
 
 use super::errors::IoResultExt;
 use super::netlink::{ACK, Body, CREATE, DUMP, Netlink, Value, octets, request};
@@ -29,7 +29,7 @@ pub fn list(run: RunCommand) -> io::Result<String> {
     programs::output(run, "nft", &["--handle", "--stateless", "--terse", "list", "ruleset"], "")
 }
 
-/// Whether the kernel would accept a script. Nothing is changed.
+/// Returns whether the kernel would accept `script`, without applying it.
 pub fn would_accept(run: RunCommand, script: &str) -> bool {
     programs::output(run, "nft", &["--check", "--file", "-"], script).is_ok()
 }
@@ -39,7 +39,7 @@ pub fn list_with_counters(run: RunCommand, table: &str) -> io::Result<String> {
     programs::output(run, "nft", &["list", "table", "inet", table], "")
 }
 
-/// A key or a value of an element.
+/// A key or a value of an nftables set element.
 #[derive(Debug, Clone, Copy)]
 pub enum Datum {
     Port(u16),
@@ -80,13 +80,13 @@ impl NftTable {
         Ok(Self { socket: Netlink::open(libc::NETLINK_NETFILTER)?, name: name.to_owned() })
     }
 
-    /// Also returns false if this process may not use nftables.
+    /// Returns whether the table exists. Also false if this process may not use nftables.
     pub fn exists(&self) -> bool {
         let body = header().text(NFTA_TABLE_NAME, &self.name);
         self.socket.change(&request(message_kind(libc::NFT_MSG_GETTABLE), ACK, body)).is_ok()
     }
 
-    /// Returns a number that each transaction in this namespace raises by one.
+    /// Returns the ruleset's generation, which each transaction in this namespace increments.
     pub fn generation(&self) -> io::Result<Option<u32>> {
         let request = request(message_kind(libc::NFT_MSG_GETGEN), ACK, header());
         let ids =

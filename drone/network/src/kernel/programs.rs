@@ -8,9 +8,9 @@ use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
 use std::{env, io};
 
-/// Returns the program's output, or fails with its first error.
+/// Runs `program` with `input`, and returns its output or the start of its error message.
 pub fn output(run: RunCommand, program: &str, arguments: &[&str], input: &str) -> io::Result<String> {
-    // With a pipe, the program would apply half of its input if the drone died while writing.
+    // Pass the input in a memfd. With a pipe, the program would apply half of it if the drone died.
     let stdin = File::from(memfd_create(c"input", MFdFlags::MFD_CLOEXEC)?);
     stdin.write_all_at(input.as_bytes(), 0)?;
     let path = env::var_os("PATH").unwrap_or_default();

@@ -3,7 +3,7 @@
 use super::errors::IoResultExt;
 use std::{fs, io};
 
-/// Returns `None` if the kernel has no such setting, or its link is gone.
+/// Reads a setting. Returns `None` if the kernel has no such setting, or its link is gone.
 pub fn get(name: &str) -> io::Result<Option<String>> {
     let path = format!("/proc/sys/net/{name}");
     let value = fs::read_to_string(&path).tolerate(libc::ENOENT).cannot(format_args!("read {path}"))?;
@@ -14,7 +14,7 @@ pub fn is(name: &str, value: &str) -> io::Result<bool> {
     Ok(get(name)?.as_deref() == Some(value))
 }
 
-/// Skips a setting that does not exist or already has the value.
+/// Writes a setting, unless it does not exist or already has `value`.
 pub fn set(name: &str, value: &str) -> io::Result<()> {
     if get(name)?.is_some_and(|current| current != value) {
         let path = format!("/proc/sys/net/{name}");

@@ -5,7 +5,7 @@
 pub struct ListedTable<'a> {
     pub family: &'a str,
     pub name: &'a str,
-    /// A table that is deleted and created again gets another handle.
+    /// The table's handle, which changes when the table is deleted and recreated.
     pub handle: Option<u64>,
     pub chains: Vec<ListedChain<'a>>,
 }

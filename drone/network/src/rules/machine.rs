@@ -1,4 +1,5 @@
-//! A drone's table on the machine, which translates addresses and keeps the machine from routing for others.
+//! A drone's nftables table on the machine, which does NAT and keeps the machine from forwarding other
+//! traffic.
 //!
 //! Operators save the whole ruleset, and load it at boot, before links such as `docker0` exist. One `iif` of
 //! a missing link would fail their whole firewall, so rules match links by name.
@@ -8,12 +9,12 @@ use crate::layout::{Layout, NAME_PREFIX, machine_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// What the table depends on, besides the layout and the ports.
+/// The machine's state that the table depends on, besides the layout and the ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MachineFacts {
-    /// The drone's `--ip`, and those with which adopted backends were started.
+    /// The drone's `--ip`, and the addresses with which adopted backends were started.
     pub ips: BTreeSet<IpAddr>,
-    /// Those of `ips` that the machine does not have, because it is behind NAT.
+    /// The addresses in `ips` that are on no local interface, because the machine is behind NAT.
     pub foreign_ips: BTreeSet<IpAddr>,
     /// The addresses that backends query, each with its resolver.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
@@ -30,12 +31,12 @@ pub fn port_map(ip: IpAddr) -> String {
     format!("ports_{}", family(ip))
 }
 
-/// Deletes a table whether or not it exists.
+/// Returns a script that deletes `table`, whether or not it exists.
 pub fn delete(table: &str) -> String {
     format!("add table inet {table}\ndelete table inet {table}\n")
 }
 
-/// Replaces the table.
+/// Returns a script that replaces the drone's table on the machine.
 pub fn table(layout: &Layout, facts: &MachineFacts, ports: &BTreeMap<u16, SocketAddr>) -> String {
     let name = machine_name(layout.id);
     let machine = layout.machine();

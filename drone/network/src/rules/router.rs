@@ -1,4 +1,4 @@
-//! The router's table, which decides what reaches a backend and what a backend reaches.
+//! The router's nftables table, which filters backends' inbound and outbound traffic.
 //!
 //! A restarted drone replaces the fixed chains, and keeps the sets and the chains of egress lists. The next
 //! version must therefore keep their names and types.
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub const TABLE: &str = "holdfast";
-/// The set of each backend's link and port.
+/// The name of the set with each backend's link and open port.
 pub const OPEN_PORTS: &str = "open_ports";
 /// The router's end of its link to the machine.
 pub const UPLINK: &str = "uplink";
@@ -21,13 +21,12 @@ pub const UPLINK: &str = "uplink";
 pub const GROUP_CLOSED: u32 = 0;
 /// The link group that is about to be deleted.
 pub const GROUP_DELETED: u32 = 1;
-/// The link group with the default rules. Each higher one also has an egress list.
+/// The link group with the default outbound rules. Each higher group also has an egress list.
 pub const GROUP_INTERNET: u32 = 2;
 
-/// A backend's connections leave with its machine's address, which other drones admit if a proxy runs there,
-/// and a machine that has just joined is not yet refused by address. So a connection to a port that a backend
-/// could have starts with at most this hop limit, and drones admit only higher ones. Systems start with 64 or
-/// more.
+/// The hop limit that marks backends' connections to possible backend ports, which drones then refuse.
+/// Addresses are not enough: a backend uses its machine's address, which is admitted if a proxy runs there,
+/// and a newly joined machine is not yet blocked. Other systems start with a hop limit of 64 or more.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
 
@@ -43,7 +42,7 @@ fn aliases(ip: IpAddr) -> Vec<IpAddr> {
     }
 }
 
-/// Creates the table, or replaces its fixed chains.
+/// Returns a script that creates the router's table, or replaces its fixed chains.
 pub fn base(layout: &Layout, allow_inbound: &[IpNet], connections_max: u32) -> String {
     let flush_chains = each(["prerouting", "input", "forward", "inbound", "outbound", "refuse"], |chain| {
         format!("flush chain inet {TABLE} {chain}")
@@ -138,7 +137,7 @@ table inet {TABLE} {{
     )
 }
 
-/// Replaces the egress list of a link group.
+/// Returns a script that replaces the egress list of a link group.
 pub fn egress(group: u32, destinations: &[Destination]) -> String {
     let chain = format!("inet {TABLE} egress_{group}");
     let rules = each(destinations, |Destination { network, ports }| {
@@ -154,7 +153,7 @@ pub fn egress(group: u32, destinations: &[Destination]) -> String {
     )
 }
 
-/// Replaces this machine's addresses, and the cluster's if they are known.
+/// Returns a script that replaces the sets of this machine's addresses, and the cluster's if they are known.
 pub fn addresses(own: &BTreeSet<IpAddr>, cluster: Option<&ClusterAddresses>) -> String {
     let plain = |ip: IpAddr| (ip, ip.to_string());
     let own = replace("own", own.iter().copied().map(plain).collect());

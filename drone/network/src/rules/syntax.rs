@@ -7,12 +7,11 @@ pub fn family(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "ip" } else { "ip6" }
 }
 
-/// Renders a line for each item.
 pub fn each<T>(items: impl IntoIterator<Item = T>, line: impl Fn(T) -> String) -> String {
     items.into_iter().map(|item| line(item) + "\n").collect()
 }
 
-/// Adds elements to the sets `SET_ip` and `SET_ip6`. Each element comes with an address of its family.
+/// Renders commands that add `elements` to `SET_ip` or `SET_ip6`, by the family of each element's address.
 pub fn add_elements(table: &str, set: &str, elements: impl Iterator<Item = (IpAddr, String)>) -> String {
     let (ipv4, ipv6): (Vec<_>, Vec<_>) = elements.partition(|(ip, _)| ip.is_ipv4());
     let families = [("ip", ipv4), ("ip6", ipv6)].into_iter().filter(|(_, elements)| !elements.is_empty());
