@@ -13,8 +13,7 @@ use time::OffsetDateTime;
 pub struct CaAccount(Account);
 
 impl CaAccount {
-    /// Creates an account, accepting the CA's terms of service. Also returns the credentials for
-    /// [`Self::open`].
+    /// Creates an account, accepting the CA's terms. Also returns the credentials for [`Self::open`].
     pub async fn create(
         transport: &CaTransport,
         directory: &str,

@@ -65,8 +65,8 @@ impl From<Error> for AcmeError {
                 match kind_of(&problem) {
                     "accountDoesNotExist" => Self::AccountGone(reason),
                     "unauthorized" => Self::Unauthorized(reason),
-                    // `orderNotReady` and `conflict` mean that a request of the lease's previous holder
-                    // arrived first.
+                    // `orderNotReady` and `conflict` mean that the previous lease holder's request won a
+                    // race.
                     "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
                         Self::Deferred { reason, retry_after: None }
                     }

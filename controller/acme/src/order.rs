@@ -44,8 +44,7 @@ impl CaOrder {
         if self.name.starts_with("*.") { ChallengeType::Dns01 } else { ChallengeType::Http01 }
     }
 
-    /// Returns the response to serve, or `None` if no validation is pending, as when the CA reuses a recent
-    /// one.
+    /// Returns the response to serve, or `None` if the CA needs no validation or reuses a recent one.
     pub async fn challenge(&mut self) -> Result<Option<ChallengeResponse>, AcmeError> {
         if self.order.state().status != OrderStatus::Pending {
             return Ok(None);
@@ -88,8 +87,7 @@ impl CaOrder {
 
     async fn advance(&mut self, key: &SecretText) -> Result<String, AcmeError> {
         if self.order.state().status == OrderStatus::Pending {
-            // Ignore an error if the order has moved on, as when an earlier attempt's validation has just
-            // ended.
+            // Ignore an error if the order has moved on, as after an earlier attempt's validation.
             if let Err(error) = self.request_validation().await
                 && self.order.refresh().await?.status == OrderStatus::Pending
             {

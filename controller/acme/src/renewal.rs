@@ -24,8 +24,7 @@ pub enum RenewalAdvice {
 }
 
 impl RenewalAdvice {
-    /// Picks a time in `window_ms`. `seed` is fixed per certificate, since redrawing would favour early
-    /// times.
+    /// Picks a time in `window_ms`. `seed` is fixed per certificate, since redrawing favours early times.
     pub(crate) fn within(window_ms: Range<u64>, seed: u64, retry_after: Duration) -> Self {
         if window_ms.is_empty() {
             return Self::Invalid;

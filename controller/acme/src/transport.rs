@@ -55,8 +55,7 @@ impl CaTransport {
             };
             return Err(AcmeError::Deferred { reason, retry_after });
         }
-        // Treat a plain 404 as permanent, or a forgotten order would look like an outage and be resumed
-        // forever.
+        // Treat a plain 404 as permanent, or a forgotten order would be resumed forever.
         if parts.status == StatusCode::NOT_FOUND && head.method == Method::POST && !body.starts_with(b"{") {
             return Err(AcmeError::Refused(format!("the CA does not know {}", head.uri)));
         }

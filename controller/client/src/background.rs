@@ -1,5 +1,4 @@
-//! The state that a client shares with its background tasks: lock rounds, release retries and starting
-//! watches.
+//! The state of a client's background tasks: lock rounds, release retries and starting watches.
 
 use crate::lease_state::{LeaseId, LeaseSender};
 use futures::FutureExt;

@@ -58,8 +58,7 @@ pub(crate) struct BatchQueue<R> {
     /// The runtime of the queue's calls. Only it sends them, since any other may be idle or shut down.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
-    /// The body of the last acquisition that had to wait. Identical calls skip batching, which would refuse
-    /// them.
+    /// The body of the last acquisition that had to wait for its key. Identical calls skip batching.
     pub(crate) contended: Mutex<Option<Bytes>>,
 }
 
@@ -92,8 +91,7 @@ impl<R> BatchQueue<R> {
         needs_sender
     }
 
-    /// Records that a sender is about to take a batch, so that the calls it wakes do not start another
-    /// sender.
+    /// Records that a sender is about to take a batch, so that new calls do not start another sender.
     pub(crate) fn begin_gathering(&self) {
         self.state.lock().is_gathering = true;
     }

@@ -123,8 +123,7 @@ impl Client {
     /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         let mut call = match self.options.idempotency_key {
-            // Go through `Value` to sort the fields: one `Idempotency-Key` needs equal bytes, even across
-            // upgrades.
+            // Sort the fields via `Value`: an `Idempotency-Key` needs equal bytes, even across upgrades.
             Some(_) => self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?,
             None => self.post(["ctrl", "connect"], request)?,
         };
@@ -137,8 +136,7 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // Keep waiting if the controller waited out a slice. A permanent refusal would have come at
-                // once.
+                // Keep waiting if the controller waited out a slice. A permanent refusal comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -255,8 +253,7 @@ impl Client {
         self.run(&Call { query: key_query(name, namespace), ..self.delete(["ctrl", "key"]) }).await.map(drop)
     }
 
-    /// Renews a key that this program holds. The deadlines count from this call, as in
-    /// [`Self::acquire_lock`].
+    /// Renews a key that this program holds. The returned deadlines count from this call.
     pub async fn renew_lock(&self, held: &HeldLock) -> Result<LockLease, ClientError> {
         self.transport.run(&self.post(["ctrl", "key", "renew"], held)?, &self.options).await?.json()
     }
@@ -341,8 +338,7 @@ impl Client {
         self.run(&self.get(["ctrl", "cluster", "clock"])).await?.json()
     }
 
-    /// Parses a `ClusterInfo`, and lets the members' URLs inherit the access token so that they can be
-    /// queried.
+    /// Parses a `ClusterInfo`, and lets the members' URLs inherit the access token.
     fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
         let info: ClusterInfo = reply.json()?;
         self.transport.follow_members(&reply.url, &info);
@@ -425,8 +421,7 @@ impl Client {
         self.raise_format_level_with(level, false).await
     }
 
-    /// Like [`Self::raise_format_level`]. With `force` it proceeds even if the level's rules may stop
-    /// applications.
+    /// Like [`Self::raise_format_level`]. `force` proceeds even if the level may stop applications.
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));

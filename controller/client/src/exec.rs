@@ -70,8 +70,7 @@ impl Execution {
         let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
         self.client.run(&call).await.map_err(|error| match error {
             _ if error.kind() == Some(ApiErrorKind::InvalidRequest) => error,
-            // Map these errors to `OutcomeUnknown`: they imply that nothing was done, but the command has
-            // started.
+            // These errors imply that nothing was done, but the command has started, so remap them.
             ClientError::Unreachable { .. } | ClientError::Refused(..) => ClientError::OutcomeUnknown {
                 detail: format!("the command has started, and can no longer be reached: {error}"),
             },

@@ -19,8 +19,7 @@ use tokio::time::sleep;
 pub struct Holder {
     /// The holder's fencing token.
     pub token: u64,
-    /// The program's self-reported name. A program that uses the key for leader election publishes its
-    /// address here.
+    /// The program's self-reported name. An elected leader can publish its address here.
     pub holder: Option<String>,
     /// The backend's id, if a backend holds the key.
     pub backend: Option<String>,

@@ -50,8 +50,7 @@ pub enum LeaseState {
 #[derive(Debug)]
 pub(crate) struct LeaseSender {
     pub(crate) state: watch::Sender<LeaseState>,
-    /// Whether the lease was stopped, set together with `state`. The public [`Lost`] enum cannot gain a
-    /// variant.
+    /// Whether the lease was stopped, set with `state`. The public [`Lost`] enum cannot gain a variant.
     pub(crate) was_stopped: Arc<AtomicBool>,
 }
 

@@ -26,8 +26,7 @@ pub struct BackendQuery {
     pub prefix: Option<String>,
     /// Lists only the backends of the key with this name.
     pub key: Option<String>,
-    /// Lists only this namespace. With `key` it defaults to the access token's namespace, or else the empty
-    /// one.
+    /// Lists only this namespace. With `key` it defaults to the access token's, or else the empty one.
     pub namespace: Option<String>,
     /// Lists only the backends that were started from this template.
     pub template: Option<String>,

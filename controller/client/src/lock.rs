@@ -35,8 +35,7 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // `BadResponse` is a gateway's error page. Its statuses 429 and 502 to 504 count as lost attempts
-        // instead.
+        // `BadResponse` is a gateway's error page. Its 429 and 502 to 504 count as lost attempts instead.
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }

@@ -149,8 +149,7 @@ impl Plan {
                 match kind {
                     ApiErrorKind::NoLeader => {}
                     ApiErrorKind::OutcomeUnknown => self.maybe_applied |= self.changes_state,
-                    // These errors apply to the whole cluster, so back off instead of trying another
-                    // controller.
+                    // These errors are cluster-wide, so back off instead of trying another controller.
                     ApiErrorKind::Overloaded if self.retries_overloaded => whole_service = true,
                     ApiErrorKind::NoDroneAvailable if self.retry_no_drone => whole_service = true,
                     _ => return Decision::Done,

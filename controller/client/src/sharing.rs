@@ -102,8 +102,7 @@ impl Transport {
         match attempt.status() {
             // Another cluster responded: send each call alone, since each decides whether to follow the move.
             Some(MISDIRECTED_STATUS) => return,
-            // A 0.7 controller or a gateway rejects the batch route. Fall back without counting the URL as
-            // failed.
+            // A 0.7 controller or a gateway rejects batches. Fall back without marking the URL as failed.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }

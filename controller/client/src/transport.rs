@@ -41,8 +41,7 @@ const EXCERPT_BYTES_MAX: usize = 200;
 const AFTER_WAIT_MS: u64 = 12_000;
 /// Time for retries after a wait, so that losing its last attempt does not leave the outcome unknown.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed. Also the minimum probe
-/// timeout.
+/// The silence after which a request's or stream's controller is probed, and the minimum probe timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause within a probe while the controller names no leader.
@@ -200,8 +199,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Report these as `BadResponse`, so that a renewal round can detect a gateway that refuses its
-            // route.
+            // Report `BadResponse`, so that a renewal round can detect a gateway that refuses its route.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -355,8 +353,7 @@ impl Transport {
         let Some(mut url) = url.or_else(|| self.first_url()) else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
-        // Keep each controller's last failure, so that a dead one does not hide the others' certificate
-        // errors.
+        // Keep each controller's last failure, so that a dead one does not hide others' TLS errors.
         let mut causes = BTreeMap::new();
         loop {
             let (attempt, needed) = match shared.take() {
@@ -547,8 +544,7 @@ impl Transport {
         }
     }
 
-    /// Rereads the token file. If that fails, for example while the file is being replaced, the old token
-    /// stays.
+    /// Rereads the token file. If that fails, as while the file is being replaced, the old token stays.
     async fn reload_token(&self) -> Result<(), FieldError> {
         if let Some(file) = &self.token_file
             && let Ok(Some(read)) = timeout(PROBE_EVERY, file.read_again()).await

@@ -43,8 +43,7 @@ pub struct KeyWatch {
     /// Starts after this position: the `id` of an event, or [`KeyPosition::end_of`] the `index` of a listing.
     /// By default the watch starts at the call: see [`Client::watch_keys`](crate::Client::watch_keys).
     pub from: Option<KeyPosition>,
-    /// Whether to include renewals. They are not retained, so they are lost while the watch reconnects or
-    /// lags.
+    /// Whether to include renewals. They are not retained, so they are lost if the watch reconnects or lags.
     pub renewals: bool,
 }
 

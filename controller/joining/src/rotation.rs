@@ -31,8 +31,7 @@ impl AuthorityDir {
         sections(&self.cas.api.certificate, CERTIFICATE).len() > 1
     }
 
-    /// Performs the next step of rotating all CAs. A call after [`RotationStep::Retire`] starts a new
-    /// rotation.
+    /// Performs the next step of rotating all CAs. After [`RotationStep::Retire`], starts a new rotation.
     pub fn rotate_cas(mut self) -> Result<(RotationStep, Self), String> {
         let domains = self.settings.domains();
         let step = step_of(&self.cas.api);

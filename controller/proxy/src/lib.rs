@@ -68,8 +68,7 @@ pub mod fuzzed {
     use hyper::header::{HeaderMap, HeaderValue};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
-    /// Parses a request head as routing does. Returns the token and the backend's target, unless it is
-    /// refused.
+    /// Parses a request head. Returns the token and the backend's target, unless it is refused.
     pub fn read_head(parts: &Parts) -> Option<(&str, PathAndQuery)> {
         std::hint::black_box((
             request::is_navigation(parts),

@@ -145,8 +145,7 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
-        // Avoid a controller without a leader: it resolves no routes, whereas with no session stale routes
-        // are used.
+        // Skip a leaderless controller: it resolves no routes, and a session disables stale routes.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }

@@ -70,8 +70,7 @@ impl Undelivered {
     }
 
     fn add(&self, step: DeliveryStep, name: &str, target: &str, cause: Own, began: Instant, now: Instant) {
-        // Skip unusual targets: clients choose the token, and must not make a report too large for the
-        // socket.
+        // Skip unusual targets, so that a client's token cannot make a report too large for the socket.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
             return;

@@ -193,8 +193,7 @@ impl Backends {
         self.retired.lock().insert(ip, Instant::now());
     }
 
-    /// Frees retired addresses, after deleting their links and the conntrack entries a new backend would
-    /// inherit.
+    /// Frees retired addresses, after deleting their links and their stale conntrack entries.
     pub fn remove_retired(&self) -> io::Result<()> {
         let due: BTreeSet<Ipv4Addr> = self
             .retired

@@ -57,8 +57,7 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     links.add_veth(outer, VethEnd { name: INNER_LINK, mac: mac_of(source) }, &inside, MTU)?;
     let link = links.set_up(name)?;
     links.add_neighbour(link, source.into(), mac_of(source))?;
-    // Add the route to `local`: a drone routes its whole subnet there, so the reverse path filter stops
-    // there.
+    // Use the `local` table, where a drone routes its whole subnet and the reverse path filter stops.
     links.add_route(libc::RT_TABLE_LOCAL, link, IpAddr::from(source).into(), None)?;
     links.find(name)?.iter().try_for_each(forwarding::enable_ipv4)?;
     let chain = format!("type filter hook postrouting priority filter; ip saddr {source} counter drop;");

@@ -101,8 +101,7 @@ impl Machine {
         if state.loaded.is_none() { self.load(&mut state) } else { Ok(()) }
     }
 
-    /// Removes a port's NAT mapping. On failure, the next [`Self::repair_ruleset`] reloads the table without
-    /// it.
+    /// Removes a port's NAT mapping. On failure, the next [`Self::repair_ruleset`] reloads the table.
     pub fn unpublish(&self, port: u16) {
         let mut state = self.state.lock();
         if let Some(inner) = state.ports.remove(&port) {
@@ -182,8 +181,7 @@ impl Machine {
         })
     }
 
-    /// Restores our table and the accept rules in other tables. Costs one request unless the ruleset has
-    /// changed.
+    /// Restores our table and the accept rules in other tables. Cheap unless the ruleset has changed.
     pub fn repair_ruleset(&self) -> io::Result<()> {
         let loads = {
             let mut state = self.state.lock();
@@ -219,8 +217,7 @@ impl Machine {
         delete_orphaned_tables(self.run, &self.links, &tables)
     }
 
-    /// Probes whether the `refusing` tables block backends. Runs only if they changed, as it alters the
-    /// ruleset.
+    /// Probes whether the `refusing` tables block backends, if they changed. A probe alters the ruleset.
     fn test_firewall(&self, refusing: &[&ListedTable]) {
         let rules = format!("{refusing:?}");
         if self.tested_firewall.lock().0 == rules {

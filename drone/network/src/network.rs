@@ -125,8 +125,7 @@ impl Network {
         self.backends.attach(self.backends.new_container_link()?, address, inner_port, outbound)
     }
 
-    /// Returns all attachments, including the previous drone's. The caller must release any it does not
-    /// adopt.
+    /// Returns all attachments, including the previous drone's. Release any that are not adopted.
     pub fn attachments(&self) -> Vec<Attachment> {
         self.backends.attachments()
     }
@@ -142,8 +141,7 @@ impl Network {
         self.monitor.set_cluster(cluster)
     }
 
-    /// Returns why the network cannot be maintained or blocks backends. The text is stable while the failure
-    /// lasts.
+    /// Returns why the network is failing or blocks backends. The text is stable while the failure lasts.
     pub fn problem(&self) -> Option<String> {
         self.workers().find_map(Worker::problem).or_else(|| self.machine.firewall_problem())
     }

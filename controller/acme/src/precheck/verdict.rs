@@ -34,8 +34,7 @@ impl OwnAddresses<'_> {
                 PortProbe::OurProxy => continue,
                 // This machine may lack IPv6, and a CA that gets no response there falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // Use one message for all probe results, so that a tenant learns nothing about another's
-                // server.
+                // Use one message for all results, so that a tenant learns nothing about another's server.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }

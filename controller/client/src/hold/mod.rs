@@ -89,8 +89,7 @@ impl Client {
         let lease = &*unreleased.0.insert(Lease::acquire(self, request).await?);
         let armed = self.ends_process.then(|| watchdog::arm(&request.name, lease.states()));
         let armed = armed.transpose().map_err(HoldError::NoWatchdog)?;
-        // Yield so that a new renewal task leaves this worker's LIFO slot, where blocking work would starve
-        // it.
+        // Yield, or blocking work would starve a new renewal task in this worker's LIFO slot.
         tokio::task::yield_now().await;
         let result = until_lost(lease, work).await;
         drop(armed);

@@ -101,8 +101,7 @@ impl Lease {
         Self { client, held, state, was_stopped, member }
     }
 
-    /// Returns a client pinned to the cluster that granted this lease. It does not move to a restored
-    /// cluster.
+    /// Returns a client pinned to the granting cluster. It does not move to a restored cluster.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -130,8 +129,7 @@ impl Lease {
         self.state.clone()
     }
 
-    /// Returns the time left until all work that relies on the key must have ended. It grows with each
-    /// renewal.
+    /// Returns the time left until all work under the key must have ended. It grows with each renewal.
     pub fn left(&self) -> Duration {
         match *self.state.borrow() {
             LeaseState::Held(deadlines) | LeaseState::Lost(Lost::Deadline, deadlines) => {

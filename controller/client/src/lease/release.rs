@@ -28,8 +28,7 @@ impl Drop for PendingRelease {
             && let Ok(runtime) = Handle::try_current()
         {
             self.client.background.releases.is_failing.store(true, Ordering::Relaxed);
-            // Retry with the default options, since the caller's deadline may be too short to try every
-            // controller.
+            // Use the default options, since the caller's deadline may be too short for every controller.
             let request_id = self.client.options().request_id.clone();
             let client = self.client.with_options(RequestOptions { request_id, ..RequestOptions::default() });
             let held = self.held.clone();

@@ -119,8 +119,7 @@ impl Renewer {
                 break;
             }
             awaited.retain(|url| patient_at.as_ref() != Some(url));
-            // Keep polling the other attempts during the pause, since a busy runtime rarely schedules this
-            // task.
+            // Keep polling the other attempts during the pause, since a busy runtime polls rarely.
             let succeeded = async {
                 while let Some((ended, patient_at)) = in_flight.next().await {
                     if ended.is_ok() {

@@ -38,8 +38,7 @@ pub(super) struct RoundMember {
 }
 
 impl RoundMember {
-    /// Stops renewing the lease. The round stays alive until the result is dropped, so new leases can reuse
-    /// it.
+    /// Stops renewing the lease. The result keeps the round alive, so that new leases can reuse it.
     pub(super) fn leave(self) -> mpsc::UnboundedSender<RoundChange> {
         self.changes.clone()
     }

@@ -144,8 +144,7 @@ impl RenewalSchedule {
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
-        // Read the clock while holding the channel's lock, so that a lease that a reader saw as lost stays
-        // lost.
+        // Read the clock under the channel's lock, so that a lease once seen as lost stays lost.
         lock.sender.state.send_if_modified(|state| {
             let now_ms = now_ms();
             let before = *state;
@@ -169,8 +168,7 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // Retry, since renewal may be allowed again in time. Retry less often if that renews other locks
-            // too.
+            // Retry, since renewal may be allowed again, but less often if the round has other locks.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {

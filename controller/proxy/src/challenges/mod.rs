@@ -110,8 +110,7 @@ impl ChallengePorts {
         for (endpoint, error) in failed {
             let (address, flag) = match endpoint {
                 Endpoint::Http(address) => (address, "--http-listen"),
-                // Ignore a conflict on a private address: libvirt and LXD run resolvers there, and no CA asks
-                // there.
+                // Ignore errors on private addresses, where libvirt and LXD run resolvers and no CA asks.
                 Endpoint::Dns(at) if has_dns && !is_public(at.ip()) && !self.dns.contains(&at) => continue,
                 Endpoint::Dns(address) => (address, "--dns-listen"),
             };

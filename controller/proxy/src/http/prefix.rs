@@ -158,8 +158,7 @@ impl<'a> Prefix<'a> {
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// Prefixes a cookie's `Path`. `Path=/` is left to [`crate::http::cookie_scope`], as it must outlive the
-    /// token.
+    /// Prefixes a cookie's `Path`. `Path=/` must outlive the token, and is left to `cookie_scope`.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

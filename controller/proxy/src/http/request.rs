@@ -169,8 +169,7 @@ fn frame(headers: &mut HeaderMap, had_length: bool, body: &impl Body) {
             headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
     } else if body.size_hint().exact().is_none() || headers.contains_key(header::TRAILER) {
-        // Force chunking, or hyper would drop a GET's body of unknown length, and trailers after a known
-        // length.
+        // Force chunking, or hyper would drop a GET's unsized body, or the trailers of a sized body.
         headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
 }

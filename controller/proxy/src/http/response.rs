@@ -195,8 +195,7 @@ impl Own {
     }
 
     fn page(self, for_key: bool) -> String {
-        // Reload at once if the request was held: the reload is held too, and a pause would prolong a
-        // take-over.
+        // Reload at once if the request was held. The reload is held too, so it does not spin.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController

@@ -52,8 +52,7 @@ impl Route {
         headers.push((SECRET, header_value(&info.secret_token)));
         // Always set the header, even if empty, to overwrite the secret of a backend that was tried before.
         headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
-        // A 0.7 controller sends no key id, so scope cookies to the backend, under a namespace that no key
-        // has.
+        // A 0.7 controller sends no key id, so scope cookies to the backend, under an unused namespace.
         let of_backend =
             || KeyConfig { name: info.backend_id.clone(), namespace: "\0".into(), tag: String::new() };
         Self {

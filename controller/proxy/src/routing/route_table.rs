@@ -129,8 +129,7 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Looks `token` up in the cache. If the controller must be asked, queues that for
-    /// [`Self::take_questions`].
+    /// Looks `token` up in the cache, and queues any needed query for [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
         // A `Find` may use the route cached for `Start`, but must not refresh it, which could start the key.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {

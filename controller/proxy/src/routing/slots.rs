@@ -154,8 +154,7 @@ impl InUse {
 impl Drop for InUse {
     fn drop(&mut self) {
         self.backend.end_use();
-        // Clear the task's holder, since a load balancer sends other users' requests over the same
-        // connection.
+        // Clear the task's holder, since a load balancer reuses the connection for other users.
         closing::serve(None);
     }
 }

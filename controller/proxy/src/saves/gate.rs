@@ -18,9 +18,9 @@ use std::task::{Context, Poll, ready};
 pub(crate) const ASSURED_BYTES: usize = 64 * 1024;
 /// The buffer limit of one gate.
 const GATE_BYTES_MAX: usize = 4 << 20;
-/// The buffer limit of all gates of one backend, beyond each gate's [`ASSURED_BYTES`].
+/// The buffer limit of all gates of one backend. A gate below [`ASSURED_BYTES`] is exempt.
 const BACKEND_BYTES_MAX: usize = 16 << 20;
-/// The buffer limit of all gates of the proxy, beyond each gate's [`ASSURED_BYTES`].
+/// The buffer limit of all gates of the proxy. A gate below [`ASSURED_BYTES`] is exempt.
 const PROXY_BYTES_MAX: usize = 256 << 20;
 /// The approximate overhead charged per piece, which also bounds the number of pieces.
 const PIECE_BYTES: usize = 256;
@@ -66,8 +66,7 @@ impl<T> Gate<T> {
         self.uncovered_bytes
     }
 
-    /// Returns whether another piece may be read. A full gate is never empty, so retry after
-    /// [`Self::poll_next`].
+    /// Returns whether another piece may be read. If not, retry after [`Self::poll_next`] frees space.
     pub(crate) fn has_room(&self) -> bool {
         self.bytes < ASSURED_BYTES
             || (self.bytes < GATE_BYTES_MAX
@@ -95,8 +94,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Polls the oldest wait. If there is none, returns `Pending` without registering a waker. An error is
-    /// final.
+    /// Polls the oldest wait. Without one, returns `Pending` and registers no waker. An error is final.
     pub(crate) fn poll_save(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some((wait, covered)) = self.waits.front_mut() else { return Poll::Pending };
         ready!(wait.poll(cx))?;

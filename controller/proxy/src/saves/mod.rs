@@ -80,8 +80,7 @@ struct PendingSave {
 
 #[derive(Default)]
 struct SaveQueue {
-    /// The waits for each backend's next request. It has an entry exactly for the backends in `due` or
-    /// `in_flight`.
+    /// The waits for the next request, with an entry for exactly the backends in `due` or `in_flight`.
     next: HashMap<Arc<Writer>, Waits>,
     due: Vec<Arc<Writer>>,
     in_flight: PendingRequests<PendingSave>,

@@ -1,5 +1,4 @@
-//! A drone's nftables table on the machine, which does NAT and keeps the machine from forwarding other
-//! traffic.
+//! A drone's nftables table on the machine, which does NAT and blocks the forwarding of other traffic.
 //!
 //! Operators save the whole ruleset, and load it at boot, before links such as `docker0` exist. One `iif` of
 //! a missing link would fail their whole firewall, so rules match links by name.

@@ -49,8 +49,7 @@ pub struct BatchCall<'a> {
     /// Equivalent to the header `x-holdfast-managed`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub managed: bool,
-    /// Equivalent to the header `Idempotency-Key`. A retry on the call's own route must repeat its body byte
-    /// for byte.
+    /// Equivalent to the header `Idempotency-Key`. An unbatched retry must repeat the body byte for byte.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub idempotency_key: Option<Cow<'a, str>>,
@@ -71,8 +70,7 @@ pub struct BatchResponse<'a> {
 /// The response that a call would have received on its own route.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct CallResult<'a> {
-    /// The HTTP status. 307 means that the call would have blocked and was not executed: send it to its own
-    /// route.
+    /// The HTTP status. 307 means that the call would block and was not executed: send it unbatched.
     pub status: u16,
     /// The body. Absent with status 307.
     #[serde(default, borrow, skip_serializing_if = "Option::is_none")]

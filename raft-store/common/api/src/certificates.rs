@@ -20,8 +20,7 @@ pub struct EnableAcme {
     /// The `https` URL of the CA's directory. Defaults to the current directory, or else Let's Encrypt's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// Deactivates the cluster's account at the CA and registers a new one, for example after a backup was
-    /// stolen.
+    /// Deactivates the cluster's CA account and registers a new one, for example after a backup's theft.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_account: bool,
 }

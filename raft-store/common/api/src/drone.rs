@@ -87,8 +87,7 @@ pub struct DroneHandshake {
     /// Extension: the drone supports a command's `cwd`, `env` and `timeout_ms`, and [`crate::bulk`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exec_options: bool,
-    /// Extension: the drone supports [`MessageToDrone::ProbeControllers`] and
-    /// [`MessageToDrone::OpenTestPort`].
+    /// Extension: the drone handles [`MessageToDrone::ProbeControllers`] and `OpenTestPort`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
     /// Extension: the drone subscribes to [`MessageToDrone::ClusterAddresses`].
@@ -133,8 +132,7 @@ pub struct ControllerHandshake {
     /// Extension: the controller supports [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,
-    /// Extension: the controller supports [`crate::proxy::MessageFromProxy::InUse`] and
-    /// [`crate::key_url::Verb::Find`].
+    /// Extension: the controller supports a proxy's `InUse` messages and [`crate::key_url::Verb::Find`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub closes: bool,
     /// Extension: the controller supports [`crate::proxy::MessageFromProxy::Undelivered`].
@@ -258,8 +256,7 @@ pub struct BackendReport {
     /// The preceding states, oldest first: at most [`EARLIER_STATES_MAX`], all before `ready`.
     #[serde(default)]
     pub earlier: Vec<BackendState>,
-    /// How long the drone held back the oldest state, in milliseconds. If nonzero, the controller adds no
-    /// delay of its own.
+    /// Milliseconds for which the oldest state was held back. If nonzero, the controller adds no delay.
     #[serde(default)]
     pub held_ms: u64,
 }

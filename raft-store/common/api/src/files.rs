@@ -127,8 +127,7 @@ pub struct FilesVersion {
     /// The template version; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Whether the version may have served requests from these files. False if it failed or is still
-    /// starting.
+    /// Whether the version may have served from these files. False if it failed or is still starting.
     pub served: bool,
 }
 

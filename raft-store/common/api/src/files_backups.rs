@@ -11,8 +11,7 @@ pub struct BackupReport {
     pub target: String,
     /// The event to report.
     pub event: BackupEvent,
-    /// With `succeeded`: how long the target retains old generations, in milliseconds. Absent if it keeps
-    /// none.
+    /// With `succeeded`: how long the target keeps generations, in milliseconds. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
     /// With `succeeded`: the run's age in milliseconds, if it did not just finish. A restore reports the last

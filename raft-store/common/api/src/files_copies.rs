@@ -85,8 +85,7 @@ pub struct KeyHeads {
     pub next_cursor: Option<String>,
 }
 
-/// The response to POST `/ctrl/files/take-over/prepare`: the saves that a take-over of the built-in store
-/// would lose.
+/// The response to POST `/ctrl/files/take-over/prepare`: the saves that a take-over would lose.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TakeOverPlan {

@@ -90,8 +90,7 @@ pub struct FilesReply {
     pub is_owner: bool,
     /// Whether the controllers are waiting for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
-    /// Whether no drone's [`FilesQuery::Listed`] is outstanding. Until then a key's home may still add a
-    /// save.
+    /// Whether all drones have sent [`FilesQuery::Listed`]. Until then a key's home may still add a save.
     pub is_settled: bool,
     /// The cluster's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,
@@ -162,8 +161,7 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
-    /// Before a take-over of the built-in store, uploads the closed working copies that are newer than its
-    /// saves.
+    /// Before a take-over of the built-in store, uploads closed working copies newer than its saves.
     Rescue {},
 }
 

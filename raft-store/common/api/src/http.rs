@@ -424,8 +424,7 @@ pub struct DroneInfo {
     /// The labels and capacity that the drone announced.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Milliseconds of cluster time since the drone's last heartbeat; absent until this incarnation sends
-    /// one.
+    /// Milliseconds of cluster time since the last heartbeat; absent until this incarnation sends one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_age_ms: Option<u64>,
     /// How much faster the drone's clock runs than its controller's, in parts per million; absent until
@@ -441,8 +440,7 @@ pub struct DroneInfo {
     /// and none if its clock is wrong. A problem with its store affects only keys with files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// The templates and programs that failed to start on this drone but worked elsewhere, in human-readable
-    /// form.
+    /// Descriptions of the templates and programs that failed to start on this drone but worked elsewhere.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub demotions: Vec<String>,
     /// The memory available to the drone's backends, in bytes; absent if not reported.

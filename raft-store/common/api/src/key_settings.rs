@@ -121,8 +121,7 @@ pub struct KeyHost {
     /// Whether requests need no token. If false, they need a key URL token.
     #[serde(default)]
     pub public: bool,
-    /// In listings, the certificate that covers the name. Absent if proxies have only their own certificate
-    /// file.
+    /// In listings, the certificate that covers the name. Absent if proxies have only their `--tls-cert`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateInfo>,
 }

@@ -1,5 +1,4 @@
-//! The format of key URLs, `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`, shared by controllers and
-//! proxies.
+//! The format of key URLs: `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`.
 
 use holdfast_types::names::{check_cluster, check_subdomain};
 use holdfast_types::{FieldError, KeyConfig};

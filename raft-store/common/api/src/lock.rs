@@ -73,8 +73,7 @@ pub struct HeldLock {
     pub token: u64,
 }
 
-/// The HTTP status for renewing a stopped lock. The error code is `RenewalPrevented`, which older clients
-/// know.
+/// The HTTP status for renewing a stopped lock. The code is `RenewalPrevented`, which older clients know.
 pub const STOPPED_STATUS: u16 = 410;
 
 /// The response to POST `/ctrl/key/release` and `/ctrl/key/withdraw`.
@@ -211,8 +210,7 @@ pub struct RenewedLocks {
     pub renewed: Vec<SharedLease>,
     /// The tokens whose renewal is prevented. Their old deadlines still apply.
     pub prevented: Vec<u64>,
-    /// The tokens in `prevented` whose holders were asked to stop: end the work gracefully, then release the
-    /// keys.
+    /// The tokens in `prevented` that were stopped: end the work gracefully, then release the keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped: Vec<u64>,
     /// The tokens that do not hold their keys: stop the work immediately.

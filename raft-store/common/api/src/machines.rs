@@ -222,8 +222,7 @@ pub struct JoinTerms {
 /// POST `/machine/join`.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinRequest {
-    /// The machine's random secret, from which both sides derive its tokens. A request with the same seed is
-    /// a retry.
+    /// The machine's random secret, from which both sides derive its tokens. A retry uses the same seed.
     #[schema(pattern = "^[0-9a-f]{64}$")]
     pub seed: String,
     /// A unique name. The machine's drone is called `dr-NAME`.
@@ -278,8 +277,7 @@ pub struct JoinChecked {
     pub unreachable_ports: Vec<u16>,
 }
 
-/// Settings that apply to all machines. They are stored in a file on the controllers' machines, never in the
-/// log.
+/// Settings for all machines. They are stored in a file on the controllers' machines, never in the log.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SharedSettings {
     /// The version of the settings, which each change raises.
@@ -296,8 +294,7 @@ pub struct SharedSettings {
     /// URL of the store for keys' files. With `cluster://`, each controller gets a directory for its copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_store: Option<String>,
-    /// The stores that `holdfast files move` has moved away from. A drone that still uses one is switched to
-    /// `files_store`.
+    /// The stores abandoned by `holdfast files move`. A drone that still uses one switches to `files_store`.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_stores: BTreeSet<String>,
     /// The store's `AWS_*` variables. A machine that is only a proxy does not get them.
@@ -346,8 +343,7 @@ pub struct BackupStore {
 }
 
 impl SharedSettings {
-    /// Returns the cluster's name. It survives a domain change, since drones, templates and backends refer to
-    /// it.
+    /// Returns the cluster's name. It survives a domain change, since drones and templates refer to it.
     pub fn cluster(&self) -> String {
         connect_host(self.all_domains.first().unwrap_or(&self.domain))
     }
@@ -411,8 +407,7 @@ pub struct Joined {
     /// Certificates of the API's CAs, in PEM. The first one signs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_ca: Option<String>,
-    /// The CAs with their private keys. Only a controller gets them, to sign its own certificates and admit
-    /// machines.
+    /// The CAs with their private keys, for a controller only. It signs certificates and admits machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cas: Option<ClusterCas>,
 }

@@ -1,5 +1,4 @@
-//! Text that controllers read from drones: a key's archived output, and a backend's last probe and slow
-//! files.
+//! Text that controllers read from drones: archived output, and a backend's last probe and slow files.
 
 use holdfast_types::KeyConfig;
 pub use holdfast_types::run_options::Provenance;

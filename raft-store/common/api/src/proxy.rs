@@ -33,8 +33,7 @@ pub struct ProxyHandshake {
     /// Extension: the proxy supports [`RouteInfo::saves_always`]. Other proxies get no route with that flag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub saves_always: bool,
-    /// Extension: the proxy supports [`MessageToProxy::ProbeControllers`] and
-    /// [`MessageToProxy::TryTestPorts`].
+    /// Extension: the proxy handles [`MessageToProxy::ProbeControllers`] and `TryTestPorts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reach: bool,
     /// Extension: the address at which the proxy serves visitors.
@@ -73,8 +72,7 @@ pub enum MessageFromProxy {
     Undelivered(Vec<DeliveryFailure>),
     /// Extension: the error, if any, for each address of [`MessageToProxy::TryTestPorts`].
     TestPortsTried(Numbered<Vec<Option<String>>>),
-    /// Extension: the response to each [`MessageToProxy::Certificates`]. After the first, also sent on a
-    /// change.
+    /// Extension: the response to each [`MessageToProxy::Certificates`]. Later also sent on a change.
     Certificates(CertificateReport),
 }
 
@@ -189,8 +187,7 @@ pub enum MessageToProxy {
     ClusterAliases(Vec<String>),
     /// Extension: certificate changes, sent only to a proxy that has announced `certificates`.
     Certificates(CertificateUpdate),
-    /// Extension: asks the proxy to try drones' test ports and reply with
-    /// [`MessageFromProxy::TestPortsTried`].
+    /// Extension: asks the proxy to try drones' test ports and send [`MessageFromProxy::TestPortsTried`].
     TryTestPorts(Numbered<Vec<SocketAddr>>),
     /// Extension: asks the proxy to probe every known controller and reply with [`MessageFromProxy::Reach`].
     ProbeControllers {
@@ -248,12 +245,10 @@ pub struct RouteInfo {
     /// Extension: for a key URL, the origins that may frame and call it, exactly as browsers write them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_origins: Vec<String>,
-    /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes a connection token's
-    /// cookies.
+    /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes the backend's cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
-    /// Extension: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be
-    /// revoked.
+    /// Extension: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which is irrevocable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }

@@ -52,8 +52,7 @@ pub struct CheckedTemplate {
 pub struct TemplateHistory {
     /// The version that new backends get.
     pub current: u64,
-    /// The last ten versions, plus any that keys with files still use, newest first. Includes the current
-    /// one.
+    /// The last ten versions and any that keys with files still use, newest first. Includes the current one.
     pub versions: Vec<TemplateVersionInfo>,
     /// The trial in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,8 +102,7 @@ pub struct TemplateVersionInfo {
     pub version: u64,
     /// Whether the version was released, is on trial, was withdrawn or has failed.
     pub state: TemplateVersionState,
-    /// When the version was stored, in milliseconds of cluster time. Absent if it predates the cluster's
-    /// history.
+    /// When the version was stored, in milliseconds of cluster time. Absent if it predates the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_ms: Option<u64>,
     /// Whether the version was released without a trial, and no backend has run it successfully yet.
@@ -117,8 +115,7 @@ pub struct TemplateVersionInfo {
     /// The backend whose failure is the `cause`. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// The version's configuration. Only administrators see the values of `env`, `credentials` and unknown
-    /// fields.
+    /// The configuration. Only administrators see the values of `env`, `credentials` and unknown fields.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
 }
@@ -143,8 +140,7 @@ pub enum TemplateVersionState {
 pub struct TrialInfo {
     /// The version on trial.
     pub version: u64,
-    /// The only key that may run the trial. Absent if any key may, or if the token is restricted to one
-    /// namespace.
+    /// The only key that may run the trial. Absent if any may, or if the token is restricted to a namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyConfig>,
     /// The backend that is running the trial. Absent if the token is restricted to one namespace.

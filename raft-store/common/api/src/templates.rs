@@ -59,8 +59,7 @@ impl TemplateConfig {
     /// The fields of a `spawn_config` that belong to a single backend, and so are not allowed in a template.
     pub const EXCLUDED_FIELDS: [&str; 3] = ["id", "subdomain", "use_static_token"];
 
-    /// Returns the schema as one flat object. The derived schema refers to `spawn`'s, so it can't forbid
-    /// extra fields.
+    /// Returns the schema as one flat object, which unlike the derived schema can forbid extra fields.
     pub fn flat_schema() -> Object {
         let mut flat = Object::new();
         flat.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));

@@ -220,8 +220,7 @@ impl Filter {
     fn directives(&self) -> EnvFilter {
         let is_allowed = |given: &&str| !NEVER_LOGGED.iter().any(|never| given.trim().starts_with(never));
         let given: Vec<&str> = self.0.split(',').filter(is_allowed).collect();
-        // Map aliases such as `warning` to levels. `EnvFilter` would take them for modules, and log nothing
-        // else.
+        // Map aliases such as `warning` to levels, or `EnvFilter` would take them for module names.
         let given: Vec<&str> = given.into_iter().map(|word| level_of(word).unwrap_or(word)).collect();
         let has_level = given.iter().any(|word| word.trim().parse::<LevelFilter>().is_ok());
         let has_bare_word = given.iter().any(|word| !word.contains('='));

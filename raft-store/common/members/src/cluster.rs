@@ -64,8 +64,7 @@ impl Absence {
         self.first_other_ms.is_some()
     }
 
-    /// Returns whether cluster `id` responds at all `configured` URLs, and the client's own at no `known`
-    /// URL.
+    /// Returns whether cluster `id` responds at all `configured` URLs, and ours at no `known` URL.
     pub(crate) fn is_replaced_by(
         &self,
         id: &str,

@@ -99,8 +99,7 @@ impl Cache {
         }
     }
 
-    /// Starts a lookup unless one is running. Returns a receiver for its result, or `None` if the cache is
-    /// full.
+    /// Starts a lookup unless one is running. Returns its receiver, or `None` if the cache is full.
     pub(crate) fn refresh(&self, name: &str) -> Option<watch::Receiver<Entry>> {
         let mut entries = self.entries.lock();
         if entries.len() >= NAMES_MAX && !entries.contains_key(name) {

@@ -217,8 +217,7 @@ fn with_defaults(
         if long == "config" {
             return arg;
         }
-        // Hide a flag's fallback variable from clap, or it would override the `HOLDFAST_` variable and the
-        // file.
+        // Hide a flag's fallback variable from clap, or it would override our variable and the file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {
@@ -254,8 +253,7 @@ fn with_defaults(
             Some(_) => return Err(format!("{path}{name} must be a table")),
         };
         command = command.mut_subcommand(&name, |sub| {
-            // Skip subcommands that were not typed, unless the file has settings for them that need
-            // validating.
+            // Skip a subcommand that was not typed, unless the file has settings for it to validate.
             let is_typed = |name: &str| args.iter().any(|arg| arg == name);
             if table.is_empty() && !is_typed(&name) && !sub.get_all_aliases().any(is_typed) {
                 return sub;

@@ -18,8 +18,7 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject `HOLDFAST_CONFIG`: each program has its own variable, and ignoring it could target another
-        // cluster.
+        // Reject a guessed `HOLDFAST_CONFIG`, since ignoring it could target another cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))
@@ -82,8 +81,7 @@ fn edits_max(setting: &str) -> usize {
     }
 }
 
-/// Returns whether `given` is within `edits` of `known`. Compares lengths first, to reject long names
-/// cheaply.
+/// Returns whether `given` is within `edits` of `known`. The length check rejects long names cheaply.
 fn is_within(edits: usize, given: &str, known: &str) -> bool {
     given.len().abs_diff(known.len()) <= edits && damerau_levenshtein(given, known) <= edits
 }

@@ -40,8 +40,7 @@ impl fmt::Debug for Bundle {
 }
 
 impl Bundle {
-    /// Parses a chain and its key, in either order. Checks neither dates nor issuer. Errors never quote
-    /// `pem`.
+    /// Parses a chain and its key, in either order. Checks no dates or issuer. Errors never quote `pem`.
     pub fn parse(pem: &str) -> Result<Self, String> {
         let text = normalise(pem);
         Self::new(parse_chain(&text)?, parse_key(&text)?)

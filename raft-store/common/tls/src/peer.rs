@@ -85,8 +85,7 @@ impl PeerTls {
         sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
             let names = shared_names.lock().clone();
             match new.verify(&names) {
-                // Reject the new files only if the old ones pass. If both fail, peers may trust other CAs
-                // than ours.
+                // Reject the new files only if the old ones pass, since peers may trust other CAs.
                 Err(error) if old.verify(&names).is_ok() => {
                     let why = explain(&error).unwrap_or_default();
                     Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))
@@ -127,8 +126,7 @@ impl PeerTls {
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// Performs the server handshake. The caller must run [`check_names`] once the peer has identified
-    /// itself.
+    /// Performs the server handshake. Call [`check_names`] once the peer has identified itself.
     pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(&self, stream: T) -> io::Result<Stream<T>> {
         let hello = ClientHello::read(stream).await?;
         self.sides.current().server.finish(hello, None).await

@@ -63,8 +63,7 @@ impl ServerTls {
         watched.extend(files.client_ca.clone());
         let make = move || {
             let configs = ServerConfigs::load(&files, protocols)?;
-            // Ignore a `Bundle` error: a certificate that rustls accepts is served even if its names can't be
-            // parsed.
+            // Serve a certificate that rustls accepts even if `Bundle` cannot parse its names.
             let bundle =
                 Bundle::new(read_chain(&files.certificate)?, read_key(&files.key)?).ok().map(Arc::new);
             Ok(Loaded { configs, bundle })

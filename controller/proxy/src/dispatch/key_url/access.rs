@@ -104,8 +104,7 @@ impl Access {
         Question { verb, host: &self.host_name, token }.to_string()
     }
 
-    /// Returns the URL without the token. It is absolute, since a path like `//example.com` names another
-    /// host.
+    /// Returns the URL without the token. It is absolute, since the path `//example.com` names a host.
     pub(crate) fn clean_url(&self) -> String {
         format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
     }

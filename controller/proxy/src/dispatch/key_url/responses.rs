@@ -30,8 +30,7 @@ pub(super) fn logged_in(
     Ok(response)
 }
 
-/// Clears the browser's cache, so that Back cannot revive the previous user's page with the next user's
-/// cookie.
+/// Clears the browser's cache, so that Back cannot revive the last user's page with the new user's cookie.
 pub(super) fn clear_cache(response: &mut Response<Bytes>) {
     response.headers_mut().insert("clear-site-data", HeaderValue::from_static(r#""cache""#));
 }

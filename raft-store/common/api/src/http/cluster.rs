@@ -66,8 +66,7 @@ pub struct ClusterInfo {
     /// The state from which this cluster was restored; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The id of the restored cluster that has replaced this one. While it is set, this cluster grants and
-    /// renews no key.
+    /// The id of the restored cluster that replaces this one, while this one grants and renews no key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded_by: Option<String>,
     /// Controllers of other clusters that this controller has seen in the last few seconds, after a restore.
@@ -89,8 +88,7 @@ pub struct OtherClusterInfo {
     pub cluster_id: String,
     /// The other controller's peer address if it is a successor, and otherwise its URL.
     pub address: String,
-    /// Whether the other cluster was restored to replace this one. If false, this cluster is the restored
-    /// one.
+    /// Whether the other cluster was restored to replace this one. If false, this is the restored one.
     pub is_successor: bool,
 }
 

@@ -195,8 +195,7 @@ pub struct SpawnConfig {
 }
 
 impl SpawnConfig {
-    /// Creates a configuration that runs `executable`, such as `{"image": "editor"}` or
-    /// `{"command": ["sh"]}`.
+    /// Creates a configuration for `executable`, such as `{"image": "editor"}` or `{"command": ["sh"]}`.
     pub fn new(executable: Value) -> Self {
         Self { executable, ..Self::default() }
     }

@@ -156,8 +156,7 @@ impl Discovery {
             };
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
-            // Keep waiting after a recently failed controller responds, or it would hide a slower healthy
-            // one.
+            // Keep waiting if a recently failed controller responds, or it would hide a slower healthy one.
             let is_usable = !self.is_avoided(&answer.url);
             let leads = answer.leads();
             answers.push(answer);
@@ -199,8 +198,7 @@ impl Discovery {
             }
             Err(e) => {
                 match holdfast_tls::explain(&e) {
-                    // Warn about TLS errors: unlike an outage, they last until a certificate or flag is
-                    // changed.
+                    // Warn about TLS errors, which last until a certificate or flag is changed.
                     Some(why) if self.complaints.lock().is_due(url, &why, Instant::now()) => {
                         warn!(controller = url, "no TLS connection to the controller: {why}");
                     }

@@ -13,8 +13,7 @@ use std::time::Duration;
 /// Timeout for each of the three requests.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
-/// Details from a controller that accepted the drone's socket. A `--forward-auth` service may hide both
-/// fields.
+/// Details from a controller that accepted the drone's socket. A `--forward-auth` service may hide them.
 #[derive(Debug)]
 pub struct Acceptance {
     /// The id of the controller's cluster.

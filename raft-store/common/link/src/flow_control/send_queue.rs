@@ -1,5 +1,4 @@
-//! A priority queue of messages that wait for the send window. It does no IO, and the caller supplies the
-//! time.
+//! A priority queue of messages that wait for the send window. It uses no IO or clock.
 //!
 //! Invariants:
 //!
