@@ -13,17 +13,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// The variable that names the settings file.
+/// The environment variable that holds the path of the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_DRONE_CONFIG";
 
-/// Ages at which containers and images can be removed, in milliseconds: an hour to a year.
+/// Valid values of `--prune-after`, in milliseconds: an hour to a year.
 const PRUNE_AFTER_MS: RangeInclusive<u64> = 3_600_000..=31_536_000_000;
 
-/// Values of `--files-keep`, in milliseconds: up to ten years.
+/// Valid values of `--files-keep`, in milliseconds: up to ten years.
 const FILES_KEEP_MS: RangeInclusive<u64> = 0..=315_360_000_000;
 pub const FILES_OVERDUE_MS: RangeInclusive<u64> = 1_000..=600_000;
 
-/// Values of `--max-backends`.
 const MAX_BACKENDS: RangeInclusive<u32> = 1..=20_000;
 
 /// Runs backends on this machine and renews the leases of their keys.
@@ -176,7 +175,7 @@ pub struct Config {
     pub log_format: Format,
 }
 
-/// What runs backends.
+/// The runtime that runs this drone's backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RuntimeKind {
     /// Processes on this machine.
@@ -186,7 +185,7 @@ pub enum RuntimeKind {
 }
 
 impl Config {
-    /// Reads it from the command line, the environment, and the settings file.
+    /// Reads the configuration from the command line, the environment and the settings file.
     pub fn read(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
@@ -200,7 +199,6 @@ impl Config {
         }
     }
 
-    /// Whether new backends are isolated.
     pub fn isolates_backends(&self) -> bool {
         self.isolate_backends.unwrap_or(true)
     }
@@ -252,7 +250,7 @@ fn backend_subnet(text: &str) -> Result<Ipv4Net, FieldError> {
     }
 }
 
-/// A relative path would mean another directory to the engine.
+/// Rejects a relative path, which the container engine would resolve against its own working directory.
 fn absolute(flag: &'static str, text: &str) -> Result<PathBuf, FieldError> {
     let path = PathBuf::from(text);
     if path.is_absolute() {

@@ -1,6 +1,6 @@
-//! The Holdfast drone: runs backends on one machine, renews their keys, and ends them on the deadline.
+//! The Holdfast drone: runs backends on one machine, renews their keys, and stops them at their deadlines.
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! This crate is internal to the Holdfast programs and has no stable API.
 //!
 //! ```text
 //!                   ┌─────────────────────────── holdfast-drone ───────────────────────────┐
@@ -10,8 +10,8 @@
 //!                   └──────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! `holdfast-agent` decides everything and does no IO. `holdfast-guard` is the process above each backend
-//! that outlives the drone: the next drone finds the backend by its journal and adopts it through its guard.
+//! `holdfast-agent` makes all decisions and does no IO. `holdfast-guard` supervises one backend and outlives
+//! the drone. A restarted drone finds the backend by its journal and adopts it through its guard.
 //!
 //! | folder | job |
 //! | --- | --- |
@@ -30,15 +30,15 @@
 //! 1. A backend runs only before the `hard_terminate_at` of the latest deadlines granted for its key and token. Drone,
 //!    guard *and* the init of its PID namespace enforce it, on `CLOCK_BOOTTIME`, so that it holds while the drone is dead
 //!    or the guard is stopped, and through a suspension of the machine (1).
-//! 2. Deadlines count from when a request was *sent*, not from its response. They never go back (1, 4).
+//! 2. Deadlines count from when a request was *sent*, not from its response, and never decrease (1, 4).
 //! 3. A backend id is started at most once, never after its `soft_terminate_at`, and never under deadlines
 //!    from an earlier process's clock (1).
-//! 4. `terminated` frees the key at once, so it is reported only when nothing of the backend is left (1). For
-//!    an inherited backend, its guard must have said so, or been killed with all that it held.
+//! 4. `terminated` frees the key at once, so it is reported only after all the backend's processes are gone
+//!    (1). An inherited backend's guard must have confirmed that, or have been killed along with them.
 //! 5. States are reported in order, and repeated until they are acknowledged.
 //! 6. Every queue, log, map and wait has a named bound (7).
-//! 7. A backend is durably in the journal before its guard is started. An end that a controller asked for is acknowledged
-//!    once it is durable, so that a later drone can carry it out, or once it is carried out.
+//! 7. A backend's journal is durable before its guard starts. A controller's termination request is
+//!    acknowledged once it is durable, so that a later drone can carry it out, or once it is carried out.
 //! 8. Inherited backends are adopted, reported or ended independently, so none delays another. A spawn waits
 //!    only for an earlier backend of its own key.
 
@@ -68,7 +68,7 @@ pub use program::check::{CHECK_ARGUMENT, check};
 pub use program::check_settings::{CHECK_SETTINGS_ARGUMENT, check_settings};
 pub use program::run::run;
 
-// For tests that play a drone, or a part of one.
+// Exported for tests that stand in for a drone or a part of one.
 pub use backend_socket::{BackendSocket, check_socket_request};
 pub use channels::event::{Event, SessionEvent};
 pub use disk::data_dir::DataDir;

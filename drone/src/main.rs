@@ -1,4 +1,4 @@
-//! `holdfast-drone`: the program of one drone, and of the guards that it starts.
+//! The entry point of `holdfast-drone`, which also runs as a guard when given [`GUARD_ARGUMENT`].
 
 use holdfast_api::Build;
 use holdfast_drone::{CHECK_ARGUMENT, CHECK_SETTINGS_ARGUMENT, Config, DroneClock, StoreVariables};
@@ -6,7 +6,7 @@ use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    // Before anything else, so that a guard stays small and has one thread.
+    // Check for guard mode first, so that a guard stays small and single-threaded.
     if std::env::args_os().nth(1).is_some_and(|argument| argument == GUARD_ARGUMENT) {
         return holdfast_guard::main(Streams::Logged);
     }
@@ -19,7 +19,7 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == CHECK_SETTINGS_ARGUMENT) {
         return holdfast_drone::check_settings(std::env::args_os().skip(2).collect(), store_variables);
     }
-    // The only time that the wall clock is read for leases.
+    // Starting the drone clock is the only time that lease code reads the wall clock.
     let clock = DroneClock::start();
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,

@@ -1,6 +1,6 @@
-//! Names that must not collide, such as those of incarnations and temporary directories.
+//! Unique ids, such as those of incarnations and temporary directories.
 
-/// 128 random bits.
+/// Returns 128 random bits as 32 hex digits.
 pub fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

@@ -1,4 +1,4 @@
-//! Asks the controller about a backend's alarm, for as long as changes of controller may take.
+//! Forwards a backend's alarm requests to the controller, retrying through changes of controller.
 
 use crate::channels::query_link::QueryLink;
 use holdfast_api::alarms::{
@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long a read or a change is repeated.
+/// How long a read or a change of an alarm is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
 
-/// The way to the controller, for the alarms of all backends.
+/// Carries the alarm queries of all backends to the controller.
 pub struct AlarmLink {
     queries: QueryLink<AlarmReply>,
 }
@@ -37,7 +37,6 @@ impl AlarmLink {
         self.queries.set_session(None);
     }
 
-    /// Passes a reply to the request that waits for it.
     pub fn take_reply(&self, reply: Numbered<AlarmReply>) {
         self.queries.take_reply(reply);
     }
@@ -48,10 +47,10 @@ pub(super) struct BackendAlarm {
     link: Arc<AlarmLink>,
     backend: String,
     token: u64,
-    /// A single permit keeps the backend's requests in order, and from crowding out other backends.
+    /// Allows one request at a time, which keeps them in order and leaves room for other backends.
     permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// Held by the one waiter whose `Wait` is in flight: the last due alarm, and when its read began.
+    /// Caches the last due alarm and when its read began. Locked by the waiter whose `Wait` is in flight.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 
@@ -71,7 +70,7 @@ impl BackendAlarm {
         self.repeat(AlarmAction::Read {}).await
     }
 
-    /// `None` deletes the alarm.
+    /// Sets the alarm, or deletes it if `time` is `None`.
     pub(super) async fn change(&self, time: Option<AlarmTime>) -> AlarmReply {
         self.repeat(AlarmAction::Change { sequence: self.next_sequence(), time }).await
     }
@@ -102,7 +101,7 @@ impl BackendAlarm {
         }
     }
 
-    /// The boot clock keeps it growing across restarts of the drone.
+    /// Returns the next sequence number. It is based on the boot clock, so it grows across drone restarts.
     fn next_sequence(&self) -> u64 {
         let mut last = self.last_sequence.lock();
         *last = (since_boot().as_micros() as u64).max(*last + 1);
@@ -123,7 +122,7 @@ impl BackendAlarm {
         Err(AlarmFailure::Failed(format!("the outcome is unknown after {RETRY_TIMEOUT:?}: {cause}")))
     }
 
-    /// One attempt, which fails if its session ends.
+    /// Sends the query once. Fails if the session ends before the reply.
     async fn ask(&self, action: &AlarmAction) -> AlarmReply {
         let body = AlarmQuery { backend: self.backend.clone(), token: self.token, action: action.clone() };
         let message = move |id: u64| MessageFromDrone::AlarmQuery(Numbered { id, body });

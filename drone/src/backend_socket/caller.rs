@@ -1,22 +1,22 @@
-//! Whether a process belongs to a backend. Its user does not tell, since backends can share one.
+//! Checks whether a process belongs to a backend. The user id is not enough, since backends can share one.
 
 use holdfast_guard::{container_processes, processes};
 use std::io;
 
-/// Most processes that are read for one caller.
+/// Maximum number of ancestors that are checked for one caller.
 const ANCESTORS_MAX: usize = 256;
 
-/// How the processes of a backend are told from all others.
+/// The rule that identifies the processes of a backend.
 #[derive(Debug)]
 pub enum Members {
-    /// The descendants of the guard with this process id, including daemons, which it or its init inherits.
+    /// Descendants of the guard with this pid. Daemons count, since the guard or its init inherits them.
     BelowGuard(i32),
-    /// They are in the cgroup of the container with this id.
+    /// Processes in the cgroup of the container with this id.
     InContainer(String),
 }
 
 impl Members {
-    /// Blocks while the process is in an `exec`.
+    /// Returns true if process `pid` belongs to the backend. Blocks while that process is in an `exec`.
     pub(super) fn include(&self, pid: i32) -> io::Result<bool> {
         let guard = match self {
             Self::BelowGuard(guard) => *guard,
@@ -27,7 +27,7 @@ impl Members {
             next = match processes::one(next)? {
                 Some(process) if process.parent == guard => return Ok(true),
                 Some(process) if process.parent > 1 => process.parent,
-                // An ancestor has just ended, so its children have a new parent.
+                // An ancestor has just exited and its children were reparented, so start over.
                 None if next != pid => pid,
                 _ => break,
             };

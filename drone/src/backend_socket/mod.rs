@@ -13,7 +13,7 @@
 //!
 //! 1. Callers outside the backend are refused, and do not count against its limits.
 //! 2. A backend has at most one message in the event loop's queue, and one alarm request in the session.
-//! 3. `PUT /awake` succeeds only after the agent has taken it, and the next drone would find it.
+//! 3. `PUT /awake` succeeds only after the agent has accepted it and it is written for the next drone.
 
 mod alarms;
 mod caller;
@@ -47,48 +47,44 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Names the socket in a backend's environment.
+/// The environment variable that gives a backend the path of its socket.
 pub const ENV_SOCKET: &str = "HOLDFAST_SOCKET";
-/// Most connections of one backend at a time.
+/// Maximum number of concurrent connections per backend.
 const CONNECTIONS_MAX: usize = 16;
 
-/// One permit for each thread that may wait for the data directory on behalf of sockets.
+/// Limits the threads that do blocking IO in the data directory for backend sockets.
 static DISK_THREADS: Semaphore = Semaphore::const_new(32);
 
 /// Saves the files of running backends.
 pub trait SavesFiles: Send + Sync {
-    /// Succeeds once a committed save has all that the key's files had at the call.
+    /// Succeeds once a committed save contains everything written to the key's files before this call.
     fn save_for_backend(
         self: Arc<Self>,
         key: KeyConfig,
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
-    /// Saves for a command, which may have ended with its backend. The save survives a change of leader.
+    /// Saves after an exec command, even if the backend has since ended. The save survives a leader change.
     fn save_for_command(
         self: Arc<Self>,
         key: KeyConfig,
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
-    /// The key's backend is not stopped for a save while this is locked for reading.
+    /// Returns a lock whose read guard keeps the key's backend from being paused for a save.
     fn stop_gate(&self, key: &KeyConfig) -> Arc<RwLock<()>>;
 }
 
-/// What the sockets of all backends share.
+/// The services that all backend sockets share.
 pub struct SocketServices {
-    /// The clock of deadlines.
     pub clock: DroneClock,
     pub dirs: BackendsDir,
-    /// To the event loop.
     pub events: mpsc::Sender<Event>,
-    /// To the controller.
     pub alarms: Arc<AlarmLink>,
     /// Absent without `--files-store`.
     pub files: Option<Arc<dyn SavesFiles>>,
 }
 
-/// The socket of one backend.
 pub struct BackendSocket {
     services: SocketServices,
     backend: String,
@@ -97,15 +93,15 @@ pub struct BackendSocket {
     options: RunOptions,
     alarm: BackendAlarm,
     alarm_changes: DefaultDirectRateLimiter,
-    /// Held while the agent and the disk are told how long it stays awake, so that both get the same order.
+    /// Serializes changes of the awake time, so that the agent and the disk see them in the same order.
     awake_lock: Arc<Mutex<()>>,
-    /// One permit for each save that the saver has not answered, even if its caller has given up.
+    /// Limits pending saves. A save keeps its permit even if its caller has given up.
     saves: Arc<Semaphore>,
-    /// In drone time. The event loop sets it.
+    /// The backend's soft deadline in drone time, set by the event loop.
     pub(crate) soft_deadline: AtomicI64,
-    /// In drone time. The event loop sets it.
+    /// The drone time until which the backend stays awake, set by the event loop.
     pub(crate) awake_until: AtomicI64,
-    /// The event loop cancels it when nothing of the backend is left.
+    /// Cancelled by the event loop once all the backend's processes are gone.
     pub(crate) closed: CancellationToken,
 }
 
@@ -116,7 +112,7 @@ impl fmt::Debug for BackendSocket {
 }
 
 impl BackendSocket {
-    /// Does no IO.
+    /// Creates the socket's state without doing any IO.
     pub(crate) fn new(
         services: SocketServices,
         backend: &str,
@@ -140,7 +136,8 @@ impl BackendSocket {
         })
     }
 
-    /// Creates the socket, which is optional without `allow`. Connections wait until [`Self::serve`].
+    /// Binds the socket. A failure is an error only if the backend has `allow` permissions. Connections queue
+    /// until [`Self::serve`] is called.
     pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
         let dir = self.dir();
         match spawn_blocking(move || paths::create(&dir, reach)).await? {
@@ -153,12 +150,12 @@ impl BackendSocket {
         }
     }
 
-    /// Serves the backend's processes until it has ended.
+    /// Serves requests from the backend's processes until the backend has ended.
     pub(crate) fn serve(self: &Arc<Self>, listener: UnixListener, members: Members) {
         self.spawn(server::accept_forever(Arc::clone(self), listener, Arc::new(members)));
     }
 
-    /// Serves an adopted backend at the path that it knows. Does nothing if that directory is gone.
+    /// Rebinds and serves an adopted backend's socket. Does nothing if the socket's directory is gone.
     pub(crate) fn serve_again(self: &Arc<Self>, members: Members) {
         let socket = Arc::clone(self);
         self.spawn(async move {
@@ -186,23 +183,23 @@ impl BackendSocket {
         if self.options.files.is_some() { self.services.files.clone() } else { None }
     }
 
-    /// Waits for the end of a stop, and keeps the next one from beginning until the result is dropped.
+    /// Waits until the backend is not paused for a save, and blocks further pauses until the guard drops.
     pub(crate) async fn between_stops(&self) -> Option<OwnedRwLockReadGuard<()>> {
         Some(self.saver()?.stop_gate(&self.key).read_owned().await)
     }
 
-    /// Succeeds once all that the backend has written is saved, and at once if it has no files.
+    /// Waits until all the backend's writes are saved. Succeeds at once if the backend has no files.
     pub(crate) async fn save_any_files(&self) -> Result<(), FilesFailure> {
         let Some(saver) = self.saver() else { return Ok(()) };
         saver.save_for_command(self.key.clone(), self.token).await
     }
 
-    /// Has the backend count as in use for so long, unless it has asked for longer itself.
+    /// Marks the backend as in use for `for_ms`, unless it has itself asked to stay awake longer.
     pub(crate) async fn note_use(&self, for_ms: i64) {
         let _ = self.services.events.send(Event::InUse { backend: self.backend.clone(), for_ms }).await;
     }
 
-    /// Runs a task until the backend has ended.
+    /// Spawns a task that is cancelled when the backend ends.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let closed = self.closed.clone();
         tokio::spawn(async move { closed.run_until_cancelled(task).await });
@@ -213,7 +210,8 @@ impl BackendSocket {
     }
 }
 
-/// Work that has begun keeps its permit until its end, even if this future is dropped.
+/// Runs `work` on a blocking thread. It holds a permit of `threads` to its end, even if the future is
+/// dropped.
 async fn blocking<T: Send + 'static>(
     threads: &'static Semaphore,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,

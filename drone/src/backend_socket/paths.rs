@@ -1,4 +1,5 @@
-//! The files of a backend's socket. Every function blocks, and none syncs, since no backend outlives a boot.
+//! The files of a backend's socket. All functions block. None calls fsync, since no backend survives a
+//! reboot.
 //!
 //! ```text
 //!   DIR/backends/<id>/api/sock   the socket; the backend sees `api` read-only
@@ -20,11 +21,10 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt,
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// The name of the socket in its directory.
 pub const SOCKET_NAME: &str = "sock";
 const SOCKET_DIR: &str = "api";
 const AWAKE: &str = "awake";
-/// Followed by a random id. `TMPDIR` is not used, since it may be long or private too.
+/// Prefix of socket directories outside the data directory. `TMPDIR` could be too long or private.
 const OUTSIDE_PREFIX: &str = "/tmp/holdfast-";
 /// The longest path that fits into `sockaddr_un`.
 const PATH_BYTES_MAX: usize = 107;
@@ -32,10 +32,10 @@ const PATH_BYTES_MAX: usize = 107;
 const SOCKET_MODE: u32 = 0o1666;
 const DIR_MODE: u32 = 0o755;
 
-/// How a backend gets to a path in the data directory.
+/// How a backend accesses the data directory, which decides where its socket can be placed.
 #[derive(Debug, Clone, Copy)]
 pub enum Reach {
-    /// The engine mounts it at a short path.
+    /// The container engine mounts the socket's directory at a short path.
     Container,
     /// The backend runs as the drone's user.
     OwnUser,
@@ -45,12 +45,12 @@ pub enum Reach {
     OtherUser,
 }
 
-/// A socket that listens.
+/// A listening socket and its directory.
 #[derive(Debug)]
 pub struct Bound {
-    /// The directory that holds nothing but the socket.
+    /// The directory that contains only the socket.
     pub dir: PathBuf,
-    /// The listener is non-blocking.
+    /// In non-blocking mode.
     pub listener: UnixListener,
 }
 
@@ -62,7 +62,7 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // The first three are the backend's directory, `backends` and the data directory.
+        // Skip the backend's directory, `backends` and the data directory, which the guard rebuilds.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };
@@ -77,10 +77,10 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     Ok(Bound { dir, listener: bind(backend_dir)? })
 }
 
-/// Replaces the socket, whose directory must exist. It follows no link that a backend could have made.
+/// Replaces the socket in its existing directory, without following links that a backend could have made.
 pub(super) fn bind(backend_dir: &Path) -> io::Result<UnixListener> {
     let dir = open_socket_dir(backend_dir)?;
-    // The umask may have taken permissions away.
+    // Restore any permissions that the umask has removed.
     dir.set_permissions(Permissions::from_mode(DIR_MODE))?;
     let path = path_in(&dir, SOCKET_NAME);
     if_there(fs::remove_file(&path))?;
@@ -96,12 +96,12 @@ pub(super) fn bind(backend_dir: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Removes the socket of a backend that has ended. A directory inside its own stays, since `docker cp` needs the source of every
-/// mount.
+/// Removes an ended backend's socket. An `api` directory inside `backend_dir` is kept, since `docker cp`
+/// needs the source of every mount.
 pub fn remove(backend_dir: &Path) {
     if let Ok(dir) = open_socket_dir(backend_dir) {
         let _ = fs::remove_file(path_in(&dir, SOCKET_NAME));
-        // A backend of the drone's own user may have put more there. This follows no link.
+        // A backend with the drone's user may have added files there. `remove_tree` follows no links.
         let _ = outside_dir(backend_dir).map(|dir| holdfast_files::remove_tree(&dir));
     }
     let _ = fs::remove_file(backend_dir.join(AWAKE));
@@ -118,21 +118,21 @@ fn open_socket_dir(backend_dir: &Path) -> io::Result<File> {
     let is_outside = outside.is_some();
     let path = outside.unwrap_or_else(|| backend_dir.join(SOCKET_DIR));
     let dir = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(&path)?;
-    // Anyone can take the name once the directory has been deleted.
+    // Check the owner: any user can recreate a deleted directory in `/tmp`.
     if is_outside && dir.metadata()?.uid() != nix::unistd::geteuid().as_raw() {
         return Err(io::Error::other(format!("{} belongs to another user", path.display())));
     }
     Ok(dir)
 }
 
-/// Writes once and in place, so a drone that is killed leaves the old time or the new one.
+/// Stores the awake time with a single in-place write, so a crash leaves either the old or the new value.
 pub(super) fn write_awake(backend_dir: &Path, until_boot_ms: i64) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.create(true).truncate(false).write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
     options.open(backend_dir.join(AWAKE))?.write_all(&until_boot_ms.to_be_bytes())
 }
 
-/// Until when an earlier drone has promised to keep the backend awake, in milliseconds of `CLOCK_BOOTTIME`.
+/// Reads the time until which an earlier drone kept the backend awake, in milliseconds of `CLOCK_BOOTTIME`.
 pub fn read_awake(backend_dir: &Path) -> io::Result<Option<i64>> {
     Ok(match small_files::read(&backend_dir.join(AWAKE), 8)? {
         Content::Bytes(bytes) => <[u8; 8]>::try_from(bytes).ok().map(i64::from_be_bytes),

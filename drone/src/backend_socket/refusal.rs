@@ -5,7 +5,7 @@ use holdfast_api::files_socket::FilesFailure;
 use hyper::StatusCode;
 use serde::Serialize;
 
-/// The `kind` of an error.
+/// The `kind` field of an error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum RefusalKind {
@@ -19,7 +19,7 @@ pub(super) enum RefusalKind {
     NoFiles,
     TooLarge,
     TooManyRequests,
-    /// The outcome may be unknown, and the request can be repeated.
+    /// The request may or may not have taken effect, and can be retried.
     Unavailable,
 }
 
@@ -49,7 +49,7 @@ impl Refusal {
         }
     }
 
-    /// Whether the response has `Retry-After`.
+    /// Returns true if the response should carry `Retry-After`.
     pub(super) fn is_temporary(&self) -> bool {
         matches!(self.kind, RefusalKind::TooManyRequests | RefusalKind::Unavailable)
     }

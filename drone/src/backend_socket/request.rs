@@ -1,4 +1,4 @@
-//! Reads the requests that a backend can make on its socket. No IO in here.
+//! Parses the requests that a backend makes on its socket. Does no IO.
 
 use super::refusal::{Refusal, RefusalKind};
 use holdfast_api::alarms::AlarmTime;
@@ -7,10 +7,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 const AWAKE_SECONDS_MAX: f64 = 86_400.0;
-/// The most of a parameter or of a parser's error that a refusal quotes.
+/// Maximum length of a parameter or parse error that is quoted in an error response.
 const QUOTED_CHARS_MAX: usize = 160;
 
-/// A valid request, whose permission has not been checked.
+/// A parsed request, before the permission check.
 pub(super) enum SocketRequest {
     Describe,
     StayAwake { for_ms: i64 },
@@ -29,7 +29,7 @@ struct AwakeBody {
     seconds: f64,
 }
 
-/// The body of a request that takes none.
+/// The empty JSON object, accepted by requests that take no body.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NoFields {}
@@ -79,13 +79,13 @@ impl SocketRequest {
 
     fn set_alarm(body: &[u8]) -> Result<Self, Refusal> {
         let time: AlarmTime = parse(body, r#"like {"in_seconds": 60}"#)?;
-        // This only validates it. The controller resolves it by its own clock.
+        // Only validate the time here. The controller resolves it against its own clock.
         time.resolve(0).map_err(invalid)?;
         Ok(Self::SetAlarm(time))
     }
 }
 
-/// Reads a request for the fuzzer in `tests/fuzz`. The error is the body of the refusal.
+/// Parses a request for the fuzzer in `tests/fuzz`. On failure, returns the error response's body.
 #[doc(hidden)]
 pub fn check_socket_request(method: &Method, uri: &Uri, body: &[u8]) -> Result<(), String> {
     SocketRequest::read(method, uri, body).map(drop).map_err(|refusal| refusal.body())

@@ -1,4 +1,4 @@
-//! Carries out the requests that a backend makes on its socket.
+//! Handles the requests that a backend makes on its socket.
 
 use super::refusal::{Refusal, RefusalKind};
 use super::request::SocketRequest;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Longest wait for the event loop and the disk to take a change of `awake`.
+/// Timeout for the event loop and the disk to accept a change of the awake time.
 const AWAKE_WAIT_MAX: Duration = Duration::from_secs(15);
 const SAVE_WAIT_MAX: Duration = Duration::from_secs(60);
 pub(super) const ALARM_CHANGES: Quota =
@@ -68,7 +68,7 @@ impl BackendSocket {
         })
     }
 
-    /// Zero ends it.
+    /// Keeps the backend awake for `for_ms`. Zero cancels an earlier request to stay awake.
     async fn keep_awake(&self, for_ms: i64) -> Result<Value, Refusal> {
         let kept = timeout(AWAKE_WAIT_MAX, self.tell_awake(for_ms)).await;
         kept.map_err(|_| RefusalKind::Unavailable.because("the drone's disk does not respond"))??;

@@ -23,24 +23,24 @@ use tracing::warn;
 
 const REQUESTS_PER_SECOND: NonZero<u32> = NonZero::new(200).unwrap();
 const REQUESTS_BURST: NonZero<u32> = NonZero::new(400).unwrap();
-/// The least that hyper allows.
+/// Size limit of a request head. This is the smallest value that hyper allows.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const BODY_BYTES_MAX: usize = 4 * 1024;
-/// Longest time for a request's head, and again for its body. It includes any stop of the backend for a save.
+/// Timeout for reading a request's head, and again its body. Includes any pause of the backend for a save.
 const SEND_MAX: Duration = Duration::from_secs(10);
-/// Longest wait for a caller to hang up after its response, and the most that is read meanwhile.
+/// Limits on the time and the bytes spent draining a connection after its response.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 256 * 1024;
 /// The pause after a refused connection, which bounds the cost of a flood.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
-/// Pauses while the drone lacks something, such as descriptors.
+/// Backoff for retries while the drone is out of a resource, such as file descriptors.
 pub(super) const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 5_000);
 
-/// Connections beyond [`SOCKET_CONNECTIONS_OWN`], of all backends together.
+/// The pool from which all backends take their connections beyond [`SOCKET_CONNECTIONS_OWN`].
 static SHARED_CONNECTIONS: Semaphore = Semaphore::const_new(SOCKET_CONNECTIONS_SHARED);
-/// Connections that have had their response, and that the caller has not closed yet.
+/// Limits the connections that stay open after their response, waiting for the caller to close them.
 static LINGERING: Semaphore = Semaphore::const_new(128);
-/// One permit for each thread that checks a caller.
+/// Limits the threads that check callers.
 static CHECK_THREADS: Semaphore = Semaphore::const_new(32);
 
 /// The limits on one backend's connections.
@@ -50,7 +50,7 @@ struct Admission {
     further: Arc<Semaphore>,
 }
 
-/// Held for as long as a connection is served.
+/// The permits that a connection holds while it is served.
 type Permits = (OwnedSemaphorePermit, Option<SemaphorePermit<'static>>);
 
 impl Admission {
@@ -117,7 +117,7 @@ async fn check_caller(stream: &UnixStream, members: Arc<Members>) -> Result<(), 
     }
 }
 
-/// Responds without waiting for the request.
+/// Sends an error response without waiting for the request.
 async fn refuse(mut stream: UnixStream, refusal: Refusal) {
     let (status, body) = (refusal.status(), refusal.body());
     let retry = if refusal.is_temporary() { "retry-after: 1\r\n" } else { "" };
@@ -125,12 +125,12 @@ async fn refuse(mut stream: UnixStream, refusal: Refusal) {
         "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n{retry}connection: close\r\n\r\n{body}",
         body.len()
     );
-    // It fits into the buffer of a new connection, so this does not wait for the caller.
+    // The response fits into a new connection's buffer, so this write does not block.
     let _ = stream.write_all(response.as_bytes()).await;
     linger(stream).await;
 }
 
-/// Reads what the caller still sends. Otherwise its write would fail, and it would not look at the response.
+/// Drains the rest of the request. If the caller's write failed, it would not read the response.
 async fn linger(mut stream: UnixStream) {
     let Ok(_permit) = LINGERING.try_acquire() else { return };
     let _ = stream.shutdown().await;
@@ -138,7 +138,7 @@ async fn linger(mut stream: UnixStream) {
     let _ = timeout(LINGER_MAX, tokio::io::copy(&mut rest, &mut nowhere)).await;
 }
 
-/// If the caller hangs up, its request is dropped.
+/// Serves one request, which is cancelled if the caller disconnects.
 async fn serve(socket: Arc<BackendSocket>, mut stream: UnixStream, permits: Permits) {
     let service = service_fn(move |request| respond(Arc::clone(&socket), request));
     let mut http = http1::Builder::new();
@@ -146,7 +146,7 @@ async fn serve(socket: Arc<BackendSocket>, mut stream: UnixStream, permits: Perm
         .header_read_timeout(SEND_MAX)
         .max_buf_size(HEAD_BYTES_MAX)
         .keep_alive(false);
-    // hyper itself responds to what is not HTTP.
+    // Ignore the error: hyper has already responded to malformed HTTP.
     let _ = http.serve_connection(TokioIo::new(&mut stream), service).await;
     drop(permits);
     linger(stream).await;

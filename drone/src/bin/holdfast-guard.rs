@@ -1,12 +1,11 @@
-//! `holdfast-guard`: the guard without the rest of `holdfast-drone`, which starts it. It must not use the drone's library: every
-//! guard holds its own copy of all pointers in its program's constants.
+//! `holdfast-guard`: a small guard binary, started by `holdfast-drone`. It must not link the drone's library,
+//! because each guard process keeps a private copy of every relocated pointer in its binary.
 
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use holdfast_types::Build;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-/// Wrong use.
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {

@@ -6,49 +6,46 @@ use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone,
 use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
 
-/// What happens around the loop.
 #[derive(Debug)]
 pub enum Event {
-    /// In the session with a controller.
     Session(SessionEvent),
-    /// A controller has named the ports that the drone asked for.
+    /// The controller's reply to the drone's query for routed ports.
     RoutedPorts(RoutedPorts),
-    /// SIGTERM or SIGINT: stop; the second time, at once.
+    /// SIGTERM or SIGINT: shut down gracefully, or immediately on the second signal.
     Stop,
-    /// SIGHUP: exit and end nothing.
+    /// SIGHUP: exit and leave the backends running.
     Leave,
-    /// The guard of an earlier drone's backend has greeted.
+    /// The guard of an inherited backend has sent its greeting.
     Greeted(String, Box<Link>),
-    /// The directory of an earlier drone's backend was read.
+    /// The directory of an inherited backend has been read.
     Looked {
         backend: String,
-        /// What the directory says; nothing if it could not be read.
+        /// The backend's state according to its directory, or `None` if that was unreadable.
         judged: Option<Box<Judged>>,
-        /// Its record, even if its end was acknowledged.
+        /// The backend's journal record, even if its termination was already acknowledged.
         last: Option<Box<Record>>,
-        /// Until when it has asked to stay awake, in milliseconds of `CLOCK_BOOTTIME`.
+        /// The time until which the backend asked to stay awake, in milliseconds of `CLOCK_BOOTTIME`.
         awake_boot_ms: Option<i64>,
     },
     /// A backend asks to stay awake.
     Awake {
         backend: String,
-        /// For how long from now.
         for_ms: i64,
-        /// Gets the end of that in drone time, or `None` if the backend is terminating.
+        /// Receives the drone time at which staying awake ends, or `None` if the backend is terminating.
         reply: oneshot::Sender<Option<i64>>,
     },
     /// A command runs in a backend, which therefore counts as in use.
     InUse { backend: String, for_ms: i64 },
-    /// A task about a backend is done, or has found something out.
+    /// An input for the agent from one of a backend's tasks.
     Learned(Input),
-    /// A backend was not made durable; its port is free again.
+    /// A backend's directory or journal could not be created, so its port is free again.
     NotCreated(String, SocketAddr, CreateFailure),
-    /// Someone asks for metrics.
+    /// A request for the drone's load metrics.
     Measure(oneshot::Sender<Load>),
 }
 
 impl Event {
-    /// Whether it says that a backend could not be started, for which this machine may be at fault.
+    /// Returns true if a backend failed to start, which may be this machine's fault.
     pub(crate) fn is_failed_start(&self) -> bool {
         matches!(
             self,
@@ -57,21 +54,19 @@ impl Event {
     }
 }
 
-/// What the agent hears of a session.
+/// An event of the session with a controller.
 #[derive(Debug)]
 pub enum SessionEvent {
     /// A controller has answered the handshake.
     Connected {
-        /// The number of the session; each has a larger one.
+        /// The session's number, which grows with each session.
         session: u64,
         handshake: ControllerHandshake,
-        /// Takes messages for it.
+        /// The queue of messages to the controller.
         sender: mpsc::Sender<MessageFromDrone>,
-        /// Takes output for it, while nothing else waits.
+        /// The low-priority queue for backend output, which is sent only while `sender` is empty.
         output: mpsc::Sender<MessageFromDrone>,
     },
-    /// The controller has sent a message.
     Message { session: u64, message: MessageToDrone },
-    /// The session is over.
     Lost { session: u64 },
 }

@@ -1,4 +1,4 @@
-//! How a task reaches the event loop, and the controller of the current session.
+//! Channels from background tasks to the event loop and to the current session's controller.
 
 pub mod event;
 pub mod query_link;

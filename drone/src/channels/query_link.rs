@@ -1,4 +1,4 @@
-//! Numbered queries to the controller of the present session, and their replies.
+//! Sends numbered queries to the current session's controller and matches the replies to them.
 
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::Numbered;
@@ -24,17 +24,17 @@ pub struct QuerySession<R> {
 }
 
 impl<R> QuerySession<R> {
-    /// Never waits. A session without room is about to be replaced.
+    /// Sends without blocking. Returns `None` if the session has ended, or is full and about to be replaced.
     pub fn send(&self, message: MessageFromDrone) -> Option<()> {
         self.sender.upgrade()?.try_send(message).ok()
     }
 
-    /// An upper bound for the link's round trip.
+    /// Returns the shortest reply time so far, which is an upper bound for the link's round trip.
     pub fn fastest_reply(&self) -> Duration {
         *self.fastest_reply.lock()
     }
 
-    /// As [`QueryLink::query`], in this session only.
+    /// Like [`QueryLink::query`], but only in this session.
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
@@ -57,7 +57,7 @@ impl<R> QuerySession<R> {
     ) -> (u64, oneshot::Receiver<R>) {
         let (caller, reply) = oneshot::channel();
         let id = self.queries.lock().insert(PendingQuery { caller, _permits: permits });
-        // Nothing else would fail a query that was inserted after the session's end.
+        // Fail the query here if the session has already ended, since nothing else would remove it.
         if self.permits.is_closed() || self.send(message(id)).is_none() {
             self.queries.lock().remove(id);
         }
@@ -65,7 +65,7 @@ impl<R> QuerySession<R> {
     }
 }
 
-/// Removes a query when it is dropped.
+/// Removes a pending query on drop.
 struct Withdrawal<'a, R>(&'a QuerySession<R>, u64);
 
 impl<R> Drop for Withdrawal<'_, R> {
@@ -74,7 +74,7 @@ impl<R> Drop for Withdrawal<'_, R> {
     }
 }
 
-/// One kind of query, over all sessions.
+/// Sends one kind of query through whichever session is current.
 pub struct QueryLink<R> {
     /// Absent while the drone has no session.
     pub session: watch::Sender<Option<Arc<QuerySession<R>>>>,
@@ -84,12 +84,12 @@ pub struct QueryLink<R> {
 }
 
 impl<R> QueryLink<R> {
-    /// At most `queries_max` calls of [`Self::query`] in a session are without a reply.
+    /// Creates a link that allows `queries_max` unanswered calls of [`Self::query`] per session.
     pub fn new(queries_max: usize) -> Self {
         Self { session: watch::Sender::new(None), queries_max, queries: Arc::default() }
     }
 
-    /// Fails the queries of the previous session.
+    /// Replaces the current session and fails the previous session's pending queries.
     pub fn set_session(&self, sender: Option<&mpsc::Sender<MessageFromDrone>>) {
         let session = sender.map(|sender| QuerySession {
             sender: sender.downgrade(),
@@ -97,7 +97,7 @@ impl<R> QueryLink<R> {
             queries: Arc::clone(&self.queries),
             fastest_reply: Mutex::new(Duration::MAX),
         });
-        // Under the watch's lock, so that no query of the new session is cleared.
+        // Clear the queries under the watch's lock, so that none of the new session is lost.
         self.session.send_modify(|present| {
             if let Some(previous) = std::mem::replace(present, session.map(Arc::new)) {
                 previous.permits.close();
@@ -106,13 +106,13 @@ impl<R> QueryLink<R> {
         });
     }
 
-    /// Returns once [`Self::set_session`] has been called with this sender, and never if that is gone.
+    /// Waits until [`Self::set_session`] is called with `sender`. Never returns if `sender` is closed.
     pub async fn wait_for_session(&self, sender: &mpsc::WeakSender<MessageFromDrone>) {
         let is_set = |session: &Option<Arc<QuerySession<R>>>| {
             let present = session.as_ref().and_then(|session| session.sender.upgrade());
             present.zip(sender.upgrade()).is_some_and(|(present, wanted)| present.same_channel(&wanted))
         };
-        // The watch lives as long as `self`.
+        // This cannot fail, since the watch lives as long as `self`.
         let _ = self.session.subscribe().wait_for(is_set).await;
     }
 
@@ -124,8 +124,8 @@ impl<R> QueryLink<R> {
         }
     }
 
-    /// Waits for a session, for a slot in it and for the reply. Returns `None` if the session ends first.
-    /// `permit` is held for as long as the slot.
+    /// Sends a query once there is a session with a free slot, and waits for the reply. Returns `None` if the
+    /// session ends first. `permit` is released together with the slot.
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
@@ -134,7 +134,7 @@ impl<R> QueryLink<R> {
         self.present().await?.query(message, permit).await
     }
 
-    /// As [`Self::query`], but a reply may never come. Takes no slot, and is withdrawn when it is dropped.
+    /// Like [`Self::query`], for a reply that may never come. Takes no slot, and is cancelled on drop.
     pub async fn long_poll(&self, message: impl FnOnce(u64) -> MessageFromDrone) -> Option<R> {
         let session = self.present().await?;
         let (id, reply) = session.start(message, Vec::new());

@@ -1,4 +1,4 @@
-//! The drone's directory.
+//! The drone's data directory.
 //!
 //! ```text
 //!   DIR/lock                           held by the running drone
@@ -23,13 +23,14 @@
 //!   DIR/backends/<id>/api, awake       see `backend_socket/paths.rs`
 //! ```
 //!
-//! Bounded: directories of finished backends are removed, oldest first, beyond [`FINISHED_MAX`]. A guard keeps its
-//! backend's output within two files of [`FILE_BYTES_MAX`](holdfast_guard::output::FILE_BYTES_MAX) at all times. Beyond [`OUTPUT_BYTES_MAX`] for the whole drone, the
-//! output of finished backends is removed, the oldest first, then that of running ones is cut down to the last
-//! [`KEPT_BYTES`] of a file: first the older files, then the current ones, the largest first.
+//! Disk usage is bounded. Beyond [`FINISHED_MAX`], the oldest directories of finished backends are removed. A
+//! guard keeps its backend's output within two files of
+//! [`FILE_BYTES_MAX`](holdfast_guard::output::FILE_BYTES_MAX). When all output exceeds [`OUTPUT_BYTES_MAX`],
+//! that of finished backends is removed, oldest first. Then the files of running backends are cut to their
+//! last [`KEPT_BYTES`]: rotated files before current ones, and the largest first.
 //!
-//! A guard holds a shared lock on its `guard.log` as long as it or anything in its namespace lives (they inherit the locked
-//! file). A directory whose guard has outlived its drone is not removed.
+//! A guard and the processes in its namespace hold a shared lock on `guard.log` while any of them lives. A
+//! directory with a locked log is never removed, even if its drone is gone.
 
 use crate::disk::earlier_guards::EarlierGuards;
 use crate::disk::small_files;
@@ -46,28 +47,24 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::SystemTime;
 
-/// Directories of finished backends that are kept.
+/// Maximum number of finished backends whose directories are kept.
 pub const FINISHED_MAX: usize = 1_000;
-/// Output of all backends together that is kept by default, in bytes.
+/// Default limit on the total output of all backends.
 pub const OUTPUT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
-/// Largest log of a guard, in bytes. A guard stops long before it.
+/// Size at which a guard's log is emptied. A guard stops logging long before that.
 const GUARD_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// The variable with the backend's directory, which unlike its id is unique on the machine.
+/// The environment variable with the backend's directory, which unlike its id is unique on the machine.
 pub const ENV_BACKEND_DIR: &str = "HOLDFAST_BACKEND_DIR";
 
-/// What a directory that is being made begins with; backend ids are of letters, digits and `-`.
+/// Name prefix of a directory that is still being created. No backend id contains a dot.
 pub(crate) const ASIDE: &str = ".new-";
 
 /// Marks the directory of a backend whose output is still to be archived.
 pub(crate) const UNARCHIVED: &str = "unarchived";
-/// Name of a guard's log.
 pub(crate) const GUARD_LOG: &str = "guard.log";
-/// Permissions of the data directory.
 const DIR_MODE: u32 = 0o700;
-/// Longest cluster id, in bytes.
 const CLUSTER_ID_BYTES_MAX: u64 = 1_024;
 
-/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error("--data-dir {0} is in use by another drone")]
@@ -76,7 +73,7 @@ pub enum DataDirError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// An open data directory; others are kept out until it is dropped.
+/// An open data directory, locked against other drones until it is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
@@ -86,15 +83,15 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Makes it if need be, and locks it.
+    /// Creates the directory if necessary, and locks it.
     pub fn open(path: &Path) -> Result<Self, DataDirError> {
         let io_at = |source| DataDirError::Io { path: path.to_owned(), source };
         fs::create_dir_all(path.join("backends")).map_err(io_at)?;
-        // What backends write, and what their guards can be told, is the drone's user's alone.
+        // Only the drone's user may read backends' output or reach their guards' sockets.
         if fs::metadata(path).map_err(io_at)?.permissions().mode() & 0o777 != DIR_MODE {
             fs::set_permissions(path, fs::Permissions::from_mode(DIR_MODE)).map_err(io_at)?;
         }
-        // Guards have another working directory.
+        // Use an absolute path, since guards run in another working directory.
         let path = fs::canonicalize(path).map_err(io_at)?;
         let lock = path.join("lock");
         let lock = OpenOptions::new()
@@ -102,7 +99,7 @@ impl DataDir {
             .truncate(false)
             .write(true)
             .open(&lock)
-            // The disk may be read-only by now.
+            // Fall back to opening the lock for reading, since the disk may have become read-only.
             .or_else(|e| File::open(&lock).map_err(|_| e))
             .map_err(|source| DataDirError::Io { path: path.clone(), source })?;
         match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
@@ -117,29 +114,27 @@ impl DataDir {
         }
     }
 
-    /// Keeps so many bytes of all backends' output together.
+    /// Sets the limit on the total output of all backends.
     pub fn with_output_bytes_max(mut self, bytes: u64) -> Self {
         self.output_bytes_max = bytes;
         self
     }
 
-    /// The cluster id that was kept, if any.
     pub fn cluster_id(&self) -> Result<Option<String>, DataDirError> {
         read_cluster_id(&self.path)
     }
 
-    /// Keeps a cluster id, durably and in one step.
+    /// Stores the cluster id durably and atomically.
     pub fn set_cluster_id(&self, id: &str) -> Result<(), DataDirError> {
         small_files::replace(&self.path, "cluster_id", id.as_bytes())
             .map_err(|source| DataDirError::Io { path: self.path.join("cluster_id"), source })
     }
 
-    /// Where it is, without links.
+    /// Returns the directory's canonical path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The directories of the backends.
     pub fn backends(&self) -> BackendsDir {
         BackendsDir {
             path: self.path.join("backends"),
@@ -150,7 +145,7 @@ impl DataDir {
     }
 }
 
-/// As [`DataDir::cluster_id`], for a directory that another process may have locked.
+/// Like [`DataDir::cluster_id`], for a directory that another process may have locked.
 pub(crate) fn read_cluster_id(data_dir: &Path) -> Result<Option<String>, DataDirError> {
     let path = data_dir.join("cluster_id");
     let read = || match small_files::read(&path, CLUSTER_ID_BYTES_MAX)? {
@@ -164,26 +159,24 @@ pub(crate) fn read_cluster_id(data_dir: &Path) -> Result<Option<String>, DataDir
     read().map_err(|source| DataDirError::Io { path: path.clone(), source })
 }
 
-/// Where each backend has its directory.
+/// `DIR/backends`, which has a subdirectory for each backend.
 #[derive(Debug, Clone)]
 pub struct BackendsDir {
     path: PathBuf,
     output_bytes_max: u64,
-    /// Held while it is tidied.
+    /// Held while [`Self::tidy`] runs.
     tidying: Arc<Mutex<()>>,
     pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
 }
 
-/// The paths of one backend.
 #[derive(Debug)]
 pub struct BackendPaths {
-    /// Its directory, with the control files.
+    /// The directory with the backend's control files.
     pub dir: PathBuf,
-    /// The backend's own directory, and working directory by default.
+    /// The directory that the backend may write to, and its default working directory.
     pub work: PathBuf,
-    /// Its standard output and error.
+    /// The backend's standard output and standard error.
     pub output_log: PathBuf,
-    /// Its guard's notes.
     pub guard_log: PathBuf,
 }
 
@@ -198,36 +191,33 @@ impl BackendsDir {
         }
     }
 
-    /// Makes a backend's directory. The name must have been checked.
+    /// Creates a backend's directory. The caller must have validated the id `backend`.
     pub fn create(&self, backend: &str) -> io::Result<BackendPaths> {
         let paths = self.paths(backend);
         fs::create_dir_all(&paths.work)?;
         Ok(paths)
     }
 
-    /// The backend's value of [`ENV_BACKEND_DIR`], which is unique on this machine.
+    /// Returns the backend's value of [`ENV_BACKEND_DIR`], which is unique on this machine.
     pub(crate) fn mark(&self, backend: &str) -> String {
         self.paths(backend).work.to_string_lossy().into_owned()
     }
 
-    /// Where the backend's guard notes things.
     pub(crate) fn guard_log(&self, backend: &str) -> PathBuf {
         self.paths(backend).guard_log
     }
 
-    /// Where the backend's output is.
     pub(crate) fn output_log(&self, backend: &str) -> PathBuf {
         self.paths(backend).output_log
     }
 
-    /// Opens a guard's log for appending, locked as long as anybody has it open.
+    /// Opens a guard's log for appending, with a shared lock that lasts until its last descriptor closes.
     pub fn open_guard_log(paths: &BackendPaths) -> io::Result<File> {
         let log = OpenOptions::new().create(true).append(true).open(&paths.guard_log)?;
         log.lock_shared()?;
         Ok(log)
     }
 
-    /// Output of all backends together that is kept, in bytes.
     pub(crate) fn output_bytes_max(&self) -> u64 {
         self.output_bytes_max
     }
@@ -236,24 +226,24 @@ impl BackendsDir {
         &self.path
     }
 
-    /// The size of the archive of output, which comes on top of [`Self::output_bytes_max`].
+    /// Returns the output archive's size limit, which is in addition to [`Self::output_bytes_max`].
     pub(crate) fn archive_bytes_max(&self) -> u64 {
         self.output_bytes_max / 4
     }
 
-    /// The backend's directory, for its guard's socket.
+    /// Opens the backend's directory, through which its guard's socket is addressed.
     pub fn open_dir(&self, backend: &str) -> io::Result<File> {
         File::open(self.paths(backend).dir)
     }
 
-    /// Whether a guard holds the backend's directory.
+    /// Returns true if a guard still holds the lock on the backend's `guard.log`.
     pub fn is_guarded(&self, backend: &str) -> bool {
         has_guard(&self.paths(backend).guard_log)
     }
 
-    /// Enforces the bounds, and cleans the directories of finished backends. Spares those that are `running`,
-    /// under an earlier drone's guard, or still to be reported. Continues after an error, and returns the
-    /// first. May take long, and does nothing if another call is in progress.
+    /// Enforces the disk limits and cleans up after finished backends. Keeps the directories of backends that
+    /// are `running`, guarded or not yet reported. Continues after errors and returns the first. May be slow,
+    /// and does nothing if another call is in progress.
     pub fn tidy(&self, running: &HashSet<String>) -> io::Result<()> {
         let permit = self.tidying.try_lock();
         if matches!(permit, Err(TryLockError::WouldBlock)) {
@@ -266,7 +256,7 @@ impl BackendsDir {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
             if name.starts_with(ASIDE) {
-                // It is being made.
+                // Skip a directory that is still being created.
                 continue;
             }
             let paths = self.paths(&name);
@@ -278,7 +268,7 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
-            // Otherwise a noisy neighbour could have it deleted just before it is archived.
+            // Treat unarchived output as running, so that a noisy neighbour cannot get it deleted.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 match fs::metadata(&path) {
@@ -290,7 +280,7 @@ impl BackendsDir {
                 }
             }
         }
-        // What takes long last.
+        // Trim the output first, since removing directories is slow.
         for file in surplus_output(outputs, self.output_bytes_max) {
             let older = if file.is_current { older(&file.path) } else { file.path.clone() };
             let done =
@@ -314,12 +304,12 @@ impl BackendsDir {
     }
 }
 
-/// Whether nothing needs this directory any more. An error says that something may.
+/// Returns true if `dir` has neither a guard nor a journal. On an error, it may still be in use.
 pub(crate) fn is_over(dir: &Path) -> io::Result<bool> {
     Ok(!has_guard(&dir.join(GUARD_LOG)) && !dir.join(JOURNAL).try_exists()?)
 }
 
-/// Failures that do not keep the rest from being done.
+/// Remembers the first error of a job that continues after errors.
 #[derive(Debug, Default)]
 struct Failures {
     first: Option<io::Error>,
@@ -335,23 +325,22 @@ impl Failures {
     }
 }
 
-/// A file of a backend's output.
 #[derive(Debug, Clone)]
 struct OutputFile {
     is_running: bool,
     /// A guard may still write to this file.
     is_current: bool,
-    /// When its directory was changed.
+    /// The modification time of the backend's directory.
     changed: SystemTime,
     bytes: u64,
     path: PathBuf,
 }
 
-/// The files to delete, or to truncate if their backend runs, to get down to `bytes_max` if possible.
+/// Selects the files to delete (or truncate, for running backends) to get down to `bytes_max` if possible.
 fn surplus_output(mut files: Vec<OutputFile>, bytes_max: u64) -> Vec<OutputFile> {
     let mut bytes: u64 = files.iter().map(|file| file.bytes).sum();
     files.sort_by(|a, b| {
-        // Ended backends by age, running ones by size.
+        // Order the files of ended backends by age, and those of running backends by size.
         let age = |file: &OutputFile| if file.is_running { SystemTime::UNIX_EPOCH } else { file.changed };
         let rank = |file: &OutputFile| (file.is_running, file.is_running && file.is_current, age(file));
         rank(a).cmp(&rank(b)).then(b.bytes.cmp(&a.bytes))
@@ -374,16 +363,16 @@ pub(crate) fn file_id(file: &fs::Metadata) -> FileId {
     FileId { device: file.dev(), inode: file.ino() }
 }
 
-/// Whether a guard holds this log; if that cannot be told, it does.
+/// Returns true if a guard holds the lock on `guard_log`, or if that cannot be determined.
 pub(crate) fn has_guard(guard_log: &Path) -> bool {
-    // It does not wait for the other end of what is no file.
+    // `O_NONBLOCK` keeps the open from hanging if the path is a FIFO.
     match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(guard_log) {
         Ok(log) => log.try_lock().is_err(),
         Err(e) => e.kind() != io::ErrorKind::NotFound,
     }
 }
 
-/// Its writers append, so they continue at the new end.
+/// Empties `log` if it exceeds `bytes_max`. Its writers append, so they continue at the new end.
 fn empty_if_longer(log: &Path, bytes_max: u64) -> io::Result<()> {
     match fs::metadata(log) {
         Ok(meta) if meta.len() > bytes_max => OpenOptions::new().write(true).open(log)?.set_len(0),

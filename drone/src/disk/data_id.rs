@@ -1,20 +1,19 @@
-//! The data id: a random number of a drone's data directory, valid for that directory on one machine only.
+//! The data id: a random id of a drone's data directory, valid only for that directory on one machine.
 //!
 //! ```text
 //!   DIR/data_id    {"version", "data_id", "machine_id", "product_uuid", "boot_id", "directory"}, written in one step
 //! ```
 //!
-//! A field is added with `#[serde(default)]`, which earlier drones ignore. The version rises only if earlier drones must not
-//! use the file: then they draw a new data id, and the keys of the directory's backends expire.
+//! Add fields with `#[serde(default)]`; older drones ignore them. Raise the version only if older drones must
+//! not use the file. They then generate a new data id, and the keys of the directory's backends expire.
 //!
-//! The controllers send a spawn again only to the data directory that it was made for: what that directory does not name
-//! was certainly never started. A directory that was moved to another machine says nothing about what runs on the old
-//! one, so it gets a new data id there. A machine is identified by `/etc/machine-id` and the product UUID of its firmware,
-//! both of which must be readable, by a drone that does not run in a container. Where it cannot be told for certain, each
-//! boot gets a new data id.
+//! The controllers resend a spawn only to the data directory that first got it, where a backend without a
+//! record has certainly never started. A moved directory cannot vouch for its old machine, so it gets a new
+//! data id. A machine is identified by `/etc/machine-id` and its firmware's product UUID. If either is
+//! unreadable, or the drone runs in a container, each boot gets a new data id.
 //!
-//! A copy of the directory gets a new data id too, since the original may have started backends that the copy does not name.
-//! The copy is recognised by the inode of `DIR/backends`, which a rename, a link or a bind mount keeps.
+//! A copy of the directory also gets a new data id, since the original may have started more backends. A copy
+//! is detected by the inode of `DIR/backends`, which a rename, a link or a bind mount preserves.
 
 use crate::disk::data_dir::file_id;
 use crate::disk::small_files;
@@ -25,31 +24,27 @@ use std::io;
 use std::path::Path;
 use tracing::{info, warn};
 
-/// Name of the file in the data directory.
 const FILE: &str = "data_id";
-/// Version of the file.
 const VERSION: u32 = 1;
-/// Largest such file, in bytes.
 const FILE_BYTES_MAX: u64 = 4 * 1024;
-/// What the kernel calls its first PID namespace (`PROC_PID_INIT_INO`).
+/// The kernel's name for the initial PID namespace (`PROC_PID_INIT_INO`).
 const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
-/// Files that container engines make in a container.
+/// Files whose presence shows that the drone runs in a container.
 const CONTAINER_MARKS: [&str; 3] = ["/.dockerenv", "/run/.containerenv", "/run/systemd/container"];
 
-/// What tells this machine and its boot.
+/// The identity of this machine and of its current boot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
     pub boot_id: String,
-    /// `/etc/machine-id`, if it is readable.
+    /// The contents of `/etc/machine-id`, if readable.
     pub machine_id: Option<String>,
-    /// The firmware's product UUID, if it is readable (which takes root).
+    /// The firmware's product UUID, if readable (only root can read it).
     pub product_uuid: Option<String>,
     /// The drone runs in a container, whose files say nothing about the machine.
     pub in_container: bool,
 }
 
 impl Machine {
-    /// Reads what this machine says of itself.
     pub fn read(boot_id: &str) -> Self {
         let line = |path: &str| {
             let text = fs::read_to_string(path).ok()?;
@@ -65,13 +60,13 @@ impl Machine {
         }
     }
 
-    /// Whether the machine can be told for certain.
+    /// Returns true if the machine can be identified with certainty.
     pub fn is_certain(&self) -> bool {
         self.machine_id.is_some() && self.product_uuid.is_some() && !self.in_container
     }
 }
 
-/// This boot's id; another one after each start of the machine.
+/// Returns the kernel's boot id, which changes with each reboot.
 pub fn boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?.trim().to_owned())
 }
@@ -83,7 +78,7 @@ struct Stored {
     machine_id: Option<String>,
     product_uuid: Option<String>,
     boot_id: String,
-    /// Identifies `DIR/backends`; missing in what earlier releases have written.
+    /// The device and inode of `DIR/backends`. Absent in files from older releases.
     #[serde(default)]
     directory: Option<FileId>,
 }
@@ -91,16 +86,16 @@ struct Stored {
 /// A stored id is valid only in the same directory, on certainly the same machine or in the same boot.
 fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     let same_boot = stored.boot_id == machine.boot_id;
-    // Each boot may number the devices differently.
+    // After a reboot compare only the inode, since device numbers can change.
     let same_directory =
         stored.directory.is_none_or(|was| was == directory || (!same_boot && was.inode == directory.inode));
     let same_facts = stored.machine_id == machine.machine_id && stored.product_uuid == machine.product_uuid;
     same_directory && same_facts && (machine.is_certain() || same_boot)
 }
 
-/// Returns the data id of a locked directory, or stores `new` if the old one is not valid here. A failed
-/// write is not fatal, since a drone with a full disk still has backends to supervise. An id that is not
-/// durable is replaced at the next start, which only makes keys expire.
+/// Returns the data id of a locked directory, storing `new` if the old id is invalid here. A failed write is
+/// not fatal, since a drone with a full disk must still supervise its backends. The id is then replaced at
+/// the next start, which only makes keys expire.
 pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<String> {
     let before = read(&dir.join(FILE))?;
     let directory = file_id(&fs::metadata(dir.join("backends"))?);
@@ -126,14 +121,14 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
     Ok(stored.data_id)
 }
 
-/// The data id that the next drone would keep, if any. Only reads, so the directory need not be locked.
+/// Returns the data id that the next drone would keep, if any. Read-only, so it needs no lock.
 pub fn kept(dir: &Path, machine: &Machine) -> io::Result<Option<String>> {
     let Some(stored) = read(&dir.join(FILE))? else { return Ok(None) };
     let directory = fs::metadata(dir.join("backends")).map(|meta| file_id(&meta));
     Ok(directory.is_ok_and(|directory| is_valid(&stored, machine, directory)).then_some(stored.data_id))
 }
 
-/// What is stored; nothing if it is damaged. An error says nothing about it.
+/// Reads the file, or returns `None` if it is missing or damaged. On an IO error it may still be valid.
 fn read(path: &Path) -> io::Result<Option<Stored>> {
     let stored = match small_files::read(path, FILE_BYTES_MAX)? {
         Content::None => return Ok(None),

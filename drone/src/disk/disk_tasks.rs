@@ -1,14 +1,14 @@
-//! Runs each disk operation on its own thread, so that one that hangs delays neither others nor the loop.
+//! Runs each disk operation on its own thread, so that a hung one blocks neither others nor the event loop.
 
 use tokio::sync::Semaphore;
 use tokio::task::{JoinError, spawn_blocking};
 
-/// Concurrent disk tasks: half of tokio's blocking threads, which name lookups need as well.
+/// Limit on concurrent disk tasks: half of tokio's blocking threads, since DNS lookups need some too.
 const TASKS_MAX: usize = 256;
 
 static PERMITS: Semaphore = Semaphore::const_new(TASKS_MAX);
 
-/// Runs the work once a permit is free. An error says that it panicked.
+/// Runs `work` on a blocking thread once a permit is free. Fails if `work` panics.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
     // The semaphore is never closed.
     let _permit = PERMITS.acquire().await;

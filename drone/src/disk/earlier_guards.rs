@@ -1,4 +1,4 @@
-//! Keeps a spawn that is sent again from starting a backend twice, even if its directory is gone.
+//! Keeps a resent spawn from starting a backend twice, even if the backend's directory is gone.
 //!
 //! The controllers repeat an unacknowledged spawn to the next drone with the same data id, and the backend's directory normally
 //! shows that it was started. An operator may have moved that directory or rolled it back, but the guard still names the backend
@@ -8,10 +8,10 @@ use holdfast_guard::{GUARD_ARGUMENT, processes};
 use std::collections::HashMap;
 use std::io;
 
-/// The guards of this machine that ran before this drone, whichever drone started them.
+/// The guards that were already running on this machine when this drone started.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierGuards {
-    /// Each guard and what it has forked, by the id of its backend.
+    /// The pids of each guard and its forks, by backend id.
     pids: HashMap<String, Vec<i32>>,
 }
 
@@ -30,26 +30,24 @@ impl EarlierGuards {
         Ok(found)
     }
 
-    /// The ids of their backends.
     pub(crate) fn backends(&self) -> impl Iterator<Item = &String> {
         self.pids.keys()
     }
 
-    /// Each backend's id, with its guard and what that has forked.
     pub(crate) fn processes(&self) -> &HashMap<String, Vec<i32>> {
         &self.pids
     }
 
-    /// Whether one of them still guards a backend with this id. If that cannot be told, it does.
+    /// Returns true if one of these guards still supervises `backend`, or if that cannot be determined.
     pub(crate) fn guard(&self, backend: &str) -> bool {
         let is_guard = |pid: &i32| guarded_by(*pid).map_or(true, |its| its.as_deref() == Some(backend));
         self.pids.get(backend).is_some_and(|pids| pids.iter().any(is_guard))
     }
 }
 
-/// The backend of a drone's guard; `None` for other processes.
+/// Returns the id of the backend that process `pid` guards, or `None` if it is not a guard.
 fn guarded_by(pid: i32) -> io::Result<Option<String>> {
-    // Reading the command line of any other process could wait for as long as that process hangs.
+    // Check the name first: reading the command line of a hung process could block indefinitely.
     if !processes::read(pid, "comm")?.is_some_and(|name| name.starts_with(b"holdfast-")) {
         return Ok(None);
     }

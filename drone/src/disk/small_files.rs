@@ -12,7 +12,7 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Content> {
         match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path) {
             Ok(file) => file,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Content::None),
-            // A link, a socket.
+            // `ELOOP` means a symlink and `ENXIO` a socket.
             Err(e) if matches!(e.raw_os_error(), Some(libc::ELOOP | libc::ENXIO)) => {
                 return Ok(Content::NoFile);
             }
@@ -26,7 +26,7 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Content> {
     Ok(Content::Bytes(content))
 }
 
-/// Writes a file durably. It does not wait for the other end of what is no file.
+/// Writes and fsyncs a file. Never blocks on a special file such as a FIFO.
 pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .create(true)
@@ -38,7 +38,7 @@ pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Replaces the file `name` in `dir`, durably and in one step.
+/// Replaces the file `name` in `dir`, durably and atomically.
 pub(crate) fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let aside = dir.join(format!("{name}.new"));
     write_synced(&aside, bytes)?;

@@ -1,9 +1,9 @@
 //! Writes, reads and removes the durable state of backends. Each call touches only one backend's files, so
 //! that a damaged directory never stops, delays or ends the others.
 //!
-//! A backend's directory appears atomically with its journal: it is built under a name that no backend can
-//! have, and renamed. So it exists exactly if its backend was accepted, and an id whose directory exists in
-//! any form is never started again.
+//! A backend's directory is built under a temporary name and renamed, so it appears atomically with its
+//! journal. It exists if and only if the backend was accepted, and an id with a directory entry of any kind
+//! is never started again.
 
 use crate::backend_socket;
 use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
@@ -18,19 +18,19 @@ use std::io;
 use std::path::Path;
 use tracing::warn;
 
-/// Name of a journal once its backend's end is acknowledged.
+/// The name that a journal gets once its backend's termination is acknowledged.
 const FINISHED: &str = "journal.finished";
 
-/// Why a backend was not made durable.
+/// An error from creating a backend's directory and journal.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    /// Its id has a directory or a guard, so it was taken on before.
+    /// The backend id already has a directory or a guard, so it was accepted before.
     #[error("its directory or its guard exists already")]
     Exists,
-    /// The disk failed. It has no directory.
+    /// An IO error that left no directory behind.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The disk failed, and its directory may be there.
+    /// An IO error that may have left the backend's directory behind.
     #[error("{0}, and its directory may be left")]
     Left(io::Error),
 }
@@ -42,7 +42,7 @@ impl BackendsDir {
         for entry in fs::read_dir(self.path())? {
             let Ok(name) = entry?.file_name().into_string() else { continue };
             if name.starts_with(ASIDE) {
-                // It was never part of anything; the next start tries again.
+                // Ignore errors: nothing uses this directory, and the next start retries the removal.
                 let _ = remove_tree(&self.path().join(name));
             } else {
                 names.push(name);
@@ -51,8 +51,9 @@ impl BackendsDir {
         Ok(names)
     }
 
-    /// Gives an empty journal to each backend that has lost its files while its guard lives, as when an older copy was restored
-    /// over this directory. It then counts as damaged: it is ended, and a spawn that is sent again does not start it twice.
+    /// Creates an empty journal for each backend whose files were deleted while its guard runs, for example
+    /// by restoring a backup. The backend then counts as damaged and is terminated, and a resent spawn cannot
+    /// start it twice.
     pub(crate) fn recreate_deleted(&self) -> io::Result<()> {
         // The kernel shows a guard's standard error like this once its log is deleted.
         let deleted_log = format!("{GUARD_LOG} (deleted)");
@@ -72,13 +73,13 @@ impl BackendsDir {
         Ok(())
     }
 
-    /// Whether earlier drones have left a backend whose end is not acknowledged, or that may run.
+    /// Returns true if an earlier drone left a backend that may be running or whose end is unacknowledged.
     pub fn has_unfinished(&self) -> io::Result<bool> {
         Ok(self.names()?.iter().any(|name| !is_over(&self.path().join(name)).unwrap_or(false)))
     }
 
-    /// Makes a backend and its record durable, with the guard's log that it creates as [`Record::guard_log`]. After an error its
-    /// directory is removed again, as far as the disk allows.
+    /// Durably creates a backend's directory, journal and guard log, and stores the log's file id as
+    /// [`Record::guard_log`]. On error, removes the directory if possible.
     pub fn create_backend(&self, record: &Record) -> Result<(), CreateError> {
         let aside = self.path().join(format!("{ASIDE}{}", record.backend));
         remove_any(&aside)?;
@@ -91,12 +92,12 @@ impl BackendsDir {
             .and_then(|()| put_in_place(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
         if let Err(CreateError::Io(_)) = made {
-            // The directory must not suggest that a backend was started. Unlike a removal, a rename works
-            // when file descriptors have run out.
+            // Move the directory away, so that the backend does not appear to have started. Unlike a removal,
+            // a rename works when file descriptors have run out.
             let _ = fs::rename(&dir, &aside);
         }
         if made.is_err() {
-            // On a full disk each further backend would leave one more.
+            // Clean up, or each failed spawn on a full disk would leave a directory behind.
             let _ = remove_tree(&aside);
         }
         match made {
@@ -105,19 +106,19 @@ impl BackendsDir {
         }
     }
 
-    /// Makes an end that was asked for durable. A later note replaces an earlier one.
+    /// Durably records a termination request, replacing any earlier one.
     pub fn note_end(&self, backend: &str, note: &EndNote) -> io::Result<()> {
         replace(&self.path().join(backend), END, &note.encode().map_err(io::Error::other)?)
     }
 
-    /// Reads a backend's directory. An error says nothing about the backend: look again.
+    /// Reads a backend's directory. An error implies nothing about the backend, so the caller must retry.
     pub fn look(&self, backend: &str) -> io::Result<Found> {
         let dir = self.path().join(backend);
         if !lstat(&dir)?.is_some_and(|meta| meta.is_dir()) {
-            // Not a directory that a drone has made: nothing was started in it.
+            // No drone created this entry, so no backend was started in it.
             return Ok(Found::default());
         }
-        // The lock before the outcome: a guard that ends meanwhile has written it by then.
+        // Check the lock before reading the outcome: a guard writes the outcome before it releases the lock.
         let guarded = has_guard(&dir.join(GUARD_LOG));
         Ok(Found {
             journal: read(&dir.join(JOURNAL), JOURNAL_BYTES_MAX)?,
@@ -127,7 +128,8 @@ impl BackendsDir {
         })
     }
 
-    /// A backend's record, also after its end was acknowledged: proxies may still have a route to its port.
+    /// Reads a backend's record, even after its end was acknowledged, since proxies may still route to its
+    /// port.
     pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
             match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
@@ -137,8 +139,8 @@ impl BackendsDir {
         })
     }
 
-    /// Forgets a backend whose end is acknowledged or irrelevant. Not synced: at worst the end is reported
-    /// twice. The end note is removed last, since it counts as long as the journal exists.
+    /// Retires the journal of a backend whose end is acknowledged or irrelevant. Not synced: at worst the end
+    /// is reported twice. The end note is removed last, since it applies while the journal exists.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));
@@ -160,18 +162,18 @@ fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
     File::open(aside)?.sync_all()
 }
 
-/// Gives a directory its name, unless there is something of that name.
+/// Renames `aside` to `dir`, failing if `dir` exists.
 fn put_in_place(aside: &Path, dir: &Path) -> Result<(), CreateError> {
     match renameat2(AT_FDCWD, aside, AT_FDCWD, dir, RenameFlags::RENAME_NOREPLACE) {
         Ok(()) => Ok(()),
         Err(Errno::EEXIST) => Err(CreateError::Exists),
-        // A file system without it. No other process makes directories here, and it was not there before.
+        // The file system lacks `RENAME_NOREPLACE`. A plain rename is safe: only this drone writes here.
         Err(Errno::EINVAL | Errno::ENOSYS) => Ok(fs::rename(aside, dir)?),
         Err(e) => Err(io::Error::from(e).into()),
     }
 }
 
-/// What is there, links not followed; nothing only if there is certainly nothing.
+/// Returns the metadata of `path` without following links, or `None` if it certainly does not exist.
 fn lstat(path: &Path) -> io::Result<Option<fs::Metadata>> {
     processes::if_there(fs::symlink_metadata(path))
 }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, watch};
 
-/// Observations of one backend that wait for being passed on.
+/// Capacity of each backend's queue of observations.
 const OBSERVATIONS_MAX: usize = 16;
 
 impl EventLoop {
@@ -91,8 +91,8 @@ impl EventLoop {
         let (desired_sender, desired) = watch::channel(desired);
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
         let mut run = self.runtime.adopt(backend.clone(), link, desired, sender);
-        // The runtime takes the first value of `desired` for what the guard was last told. Poll it once,
-        // so that it reads that value before it can change.
+        // The runtime assumes that the guard already has the initial value of `desired`. Poll the future
+        // once, so that it reads that value before it can change.
         let over = (&mut run).now_or_never().is_some();
         self.desired.insert(backend.clone(), desired_sender);
         let run = if over { Box::pin(async {}) } else { run };
@@ -133,7 +133,7 @@ impl EventLoop {
         socket
     }
 
-    /// Returns false if the backend is terminating.
+    /// Keeps the backend awake until the drone time `until`. Returns false if it is terminating.
     pub(super) fn keep_awake(&mut self, backend: &str, until: i64) -> bool {
         let is_taken = self.agent.keep_awake(backend, until, self.clock.now_ms());
         if is_taken && let Some(socket) = self.sockets.get(backend) {

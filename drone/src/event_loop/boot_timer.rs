@@ -1,4 +1,4 @@
-//! [`BootTimer`] for tokio.
+//! An async wrapper around [`BootTimer`].
 
 use holdfast_guard::BootTimer;
 use std::io;
@@ -11,19 +11,18 @@ pub struct AsyncBootTimer {
 }
 
 impl AsyncBootTimer {
-    /// An unarmed timer. Must be called in a tokio runtime.
+    /// Creates an unarmed timer. Must be called in a tokio runtime.
     pub fn new() -> io::Result<Self> {
-        // SAFETY: a BootTimer owns its descriptor, and is the same one, until it is dropped.
+        // SAFETY: a `BootTimer` owns its descriptor and keeps it unchanged until it is dropped.
         let timer = unsafe { AsyncFd::register_with_interest(BootTimer::new()?, Interest::READABLE) }?;
         Ok(Self { timer })
     }
 
-    /// See [`BootTimer::arm`].
     pub fn arm(&self, at_boot_ms: Option<i64>) -> io::Result<()> {
         self.timer.get_ref().arm(at_boot_ms)
     }
 
-    /// Waits until it fires; forever while it is unarmed.
+    /// Waits until the timer fires, which is forever while it is unarmed.
     pub async fn fired(&self) -> io::Result<()> {
         let mut ready = self.timer.readable().await?;
         ready.get_inner().clear()?;

@@ -1,4 +1,4 @@
-//! The loop's work on the data directory. It runs on other threads, because the disk may hang.
+//! The event loop's IO in the data directory, which runs on other threads because the disk may hang.
 
 use super::EventLoop;
 use super::backend_store::CreateError;
@@ -19,7 +19,7 @@ impl EventLoop {
         let events = self.events.clone();
         tokio::spawn(async move {
             let done = disk_tasks::run(move || work(dirs)).await;
-            // Without a listener the drone is ending.
+            // The send fails only if the drone is exiting.
             let _ = events.send(done.unwrap_or(failed)).await;
         });
     }
@@ -114,7 +114,7 @@ impl EventLoop {
         self.on_disk(work, Event::Learned(Input::ClusterIdKept { durable: false }));
     }
 
-    /// Tidies the backends' directories in the background. One run at a time: the disk may hang.
+    /// Tidies the backends' directories in the background, one run at a time since the disk may hang.
     pub(super) fn tidy(&self) {
         let Ok(permit) = Arc::clone(&self.tidying).try_lock_owned() else { return };
         let dirs = self.dirs.clone();

@@ -74,7 +74,7 @@ impl EventLoop {
         let Some(session) = &self.session else { return };
         let may_be_lost = matches!(message, MessageFromDrone::BackendMetrics(_));
         if session.try_send(message).is_err() && !may_be_lost {
-            // The session ends, and everything is sent again in the next one.
+            // Drop the sender to end the session. The agent resends everything in the next session.
             debug!("no room in the session");
             self.session = None;
         }

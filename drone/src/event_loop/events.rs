@@ -69,7 +69,7 @@ impl EventLoop {
                 let told = link.hello.update;
                 self.links.insert(backend.clone(), *link);
                 self.step(Input::Greeted { backend: backend.clone(), told });
-                // Unless it was adopted: another connection commands the guard, or none.
+                // Close the link unless the agent has adopted the backend, which consumed it.
                 self.links.remove(&backend);
                 self.unexamined.remove(&backend);
                 return;
@@ -128,7 +128,7 @@ impl EventLoop {
     }
 
     fn read_logs(&mut self, request: ReadLogs) {
-        // It becomes part of a path.
+        // Validate the backend id, since it becomes part of a path.
         let backend = if check_name("backend", &request.backend).is_ok() {
             request.backend.clone()
         } else {

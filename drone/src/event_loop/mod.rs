@@ -1,6 +1,6 @@
-//! The loop around the [`Agent`]: it delivers inputs, arms the timer and carries out effects, but decides
-//! nothing. Every effect that can block (on a disk, a guard, an engine, a process that does not die) runs in
-//! its own task, for one backend.
+//! The event loop around the [`Agent`]. It delivers inputs, arms the timer and carries out effects, but makes
+//! no decisions. Each effect that can block (on a disk, a guard, the container engine or an unkillable
+//! process) runs in its own task.
 
 mod backend_store;
 mod backends;
@@ -39,16 +39,15 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
-/// Events that wait for the loop; the sender of one more waits.
+/// Capacity of the event queue. Senders wait while it is full.
 pub const EVENTS_MAX: usize = 1_024;
-/// How often the backends' directories are tidied.
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for final saves. Ending the backends takes up to 36 s first, and systemd allows 90 s for both.
 const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
-/// How often a stopping drone checks whether they are saved.
+/// How often a stopping drone checks whether the final saves are done.
 const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
 
-/// Why a drone gives up.
+/// A fatal error of the event loop.
 #[derive(Debug, thiserror::Error)]
 pub enum EventLoopError {
     #[error("the deadline timer failed: {0}")]
@@ -57,12 +56,12 @@ pub enum EventLoopError {
     List(io::Error),
 }
 
-/// A backend that may be running, until it is released.
+/// A backend that may be running, tracked until the agent releases it.
 struct Running {
-    /// Its key's own timeline, which says how long its port rests.
+    /// The key's own lease timing, which determines the cooldown of the backend's port.
     lease: Option<LeaseConfig>,
     live: Option<LiveCheck>,
-    /// The task that probes it, from when it is ready until it begins to end.
+    /// The liveness probe task, which runs from readiness until termination begins.
     probing: Option<AbortHandle>,
 }
 
@@ -82,47 +81,46 @@ pub struct EventLoop {
     runtime: Arc<dyn Runtime>,
     events: mpsc::Sender<Event>,
     agent: Agent,
-    /// The agent's first effects.
+    /// The effects from the agent's creation, carried out when the loop starts.
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
     running: HashMap<String, Running>,
     holdings: watch::Sender<Holdings>,
-    /// To the controller, while there is a session.
+    /// The queue of messages to the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
-    /// What is wanted of each backend that is watched.
+    /// The desired state of each supervised backend.
     desired: HashMap<String, watch::Sender<Desired>>,
     /// The sockets of the backends in `running`.
     sockets: HashMap<String, Arc<BackendSocket>>,
     alarms: Arc<AlarmLink>,
-    /// Guards that are being connected to.
+    /// The tasks that are connecting to inherited guards.
     connecting: HashMap<String, AbortHandle>,
-    /// Guards that have greeted.
+    /// Connections to inherited guards that have sent their greeting.
     links: HashMap<String, Link>,
     /// The backends whose connections are polled.
     polled: BTreeMap<String, Arc<Polled>>,
-    /// A poll of connections is in progress.
     is_polling: bool,
     log_readers: LogReaders,
-    /// Takes the backends whose ends are acknowledged.
+    /// Queues backends for output archiving once their termination is acknowledged.
     archiver: mpsc::Sender<String>,
-    /// Of the backends that are watched.
+    /// The prober of each supervised backend.
     probers: HashMap<String, Arc<Prober>>,
     commands: Commands,
-    /// The session's lane for what must wait for everything else.
+    /// The session's low-priority queue, for output.
     output: Option<mpsc::Sender<MessageFromDrone>>,
     /// Held while the directories are being tidied.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
-    /// Inherited backends that the runtime has not been given yet. They may run even without a guard.
+    /// Inherited backends not yet handed to the runtime. They may be running even without a guard.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
-    /// After a reload or a second signal the drone does not wait for saves.
+    /// Set by a reload or a second signal, after which the drone does not wait for saves.
     is_hurried: bool,
 }
 
 impl EventLoop {
-    /// A loop on a data directory. `events` is the other end of what [`EventLoop::run`] is given.
+    /// Creates the loop. `events` must be the sender of the channel passed to [`EventLoop::run`].
     pub fn new(
         clock: DroneClock,
         data_dir: Arc<DataDir>,
@@ -181,22 +179,22 @@ impl EventLoop {
         })
     }
 
-    /// Tells the keeper of files about sessions and backends, if the drone has a store.
+    /// Sets the files keeper, which is notified of sessions and backends. `None` if there is no store.
     pub fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
     }
 
-    /// Runs commands in backends, if that `is_allowed`.
+    /// Enables or disables running commands in backends.
     pub fn with_exec(self, is_allowed: bool) -> Self {
         Self { commands: Commands::new(is_allowed.then(|| Arc::clone(&self.runtime))), ..self }
     }
 
-    /// Always the latest, for the session.
+    /// Returns a watch on the drone's latest holdings, which the session reads.
     pub fn holdings(&self) -> watch::Receiver<Holdings> {
         self.holdings.subscribe()
     }
 
-    /// Runs until it was told to stop and has ended its backends, or to leave. Returns true if it has left backends running.
+    /// Runs until the drone has shut down or is reloaded. Returns true if it left backends running.
     pub async fn run(
         mut self,
         mut events: mpsc::Receiver<Event>,
@@ -235,7 +233,7 @@ impl EventLoop {
         }
     }
 
-    /// Keeps the session until the files of the backends that have ended are saved.
+    /// Keeps the session open until the files of ended backends are saved, or the wait times out.
     async fn wait_for_saves(&mut self, events: &mut mpsc::Receiver<Event>) {
         let Some(files) = self.files.clone().filter(|files| !self.is_hurried && !files.has_saved_all())
         else {

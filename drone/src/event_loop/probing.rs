@@ -51,7 +51,7 @@ impl EventLoop {
         let polled = self.polled.clone();
         let events = self.events.clone();
         tokio::spawn(async move {
-            // Bypass the queue of disk tasks.
+            // Use `spawn_blocking` directly, so that the poll does not queue behind disk tasks.
             let found = tokio::task::spawn_blocking(move || poll(&polled)).await.unwrap_or_default();
             let _ = events.send(Event::Learned(Input::Connections(found))).await;
         });
@@ -67,7 +67,7 @@ pub(super) async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // The scan target of a backend with a network of its own is observed before its start.
+    // A backend with its own network reports another scan target before it starts.
     let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {

@@ -1,8 +1,8 @@
-//! The commands that run in this drone's backends for `holdfast keys exec`.
+//! Runs commands in this drone's backends for `holdfast keys exec`.
 //!
-//! A caller polls. Input has offsets and output has sequence numbers, so any query can be repeated, through
-//! any controller and session. Responses take the session's lane for output, in which they wait for renewals
-//! and heartbeats.
+//! The caller polls. Input has offsets and output has sequence numbers, so any query can be retried through
+//! any controller and session. Responses use the session's output queue, which yields to renewals and
+//! heartbeats.
 
 mod output;
 mod pace;
@@ -29,30 +29,30 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Most commands of one backend that are not closed.
+/// Maximum number of open commands per backend.
 const COMMANDS_MAX: usize = 64;
-/// Pieces of output that wait for room in the buffer.
+/// Capacity of the channel between a command and its output buffer.
 const PIECES_MAX: usize = 4;
-/// Longest wait for a command's process. Saves of its backend wait as long.
+/// Timeout for starting a command's process, during which the backend cannot be paused for a save.
 const START_MAX: Duration = Duration::from_secs(6);
-/// Longest wait for the save after its exit.
+/// Timeout for the save that follows a command's exit.
 const SAVE_MAX: Duration = Duration::from_secs(600);
-/// A running command keeps its backend awake for [`AWAKE_MS`], again and again at this interval.
+/// How often a running command marks its backend as in use, each time for [`AWAKE_MS`].
 const AWAKE_INTERVAL: Duration = Duration::from_secs(1);
 const AWAKE_MS: i64 = 3_000;
-/// Ctrl-D, which ends a line of input at a terminal, and at the beginning of a line the input.
+/// Ctrl-D. A terminal flushes the current line on it, or signals end of file if the line is empty.
 const END_OF_FILE: u8 = 4;
 
-/// Clones share the commands.
+/// The table of open commands, shared between clones.
 #[derive(Clone)]
 pub(crate) struct Commands {
-    /// Absent with `--no-exec`.
+    /// `None` with `--no-exec`.
     runtime: Option<Arc<dyn Runtime>>,
-    /// By backend.
+    /// The open commands, by backend id.
     known: Arc<Mutex<HashMap<String, ById>>>,
 }
 
-/// One that is being started is `None`.
+/// One backend's commands by id. The value is `None` while the command is starting.
 type ById = HashMap<String, Option<Arc<Command>>>;
 
 struct Command {
@@ -61,21 +61,20 @@ struct Command {
     sizes: watch::Sender<TerminalSize>,
     asked_at: Mutex<Instant>,
     closed: CancellationToken,
-    /// See [`RunningCommand::kill`].
     kill: Mutex<Option<Box<dyn FnOnce() + Send + Sync>>>,
 }
 
 struct Input {
-    /// Absent once it is closed.
+    /// The command's standard input, or `None` once it is closed.
     to: Option<Pin<Box<dyn AsyncWrite + Send>>>,
     offset: u64,
     is_terminal: bool,
     is_in_line: bool,
-    /// When the last request with data got its response.
+    /// When the last input request with data was answered.
     taken_at: Instant,
 }
 
-/// Where the response to a query goes.
+/// The destination of a query's response.
 struct Responder {
     id: u64,
     session: mpsc::Sender<MessageFromDrone>,
@@ -83,13 +82,13 @@ struct Responder {
 
 impl Responder {
     async fn send(&self, body: ExecResult) {
-        // If the session has ended, the caller repeats its query.
+        // If the session has ended, the caller retries its query.
         let _ = self.session.send(MessageFromDrone::ExecReply(Numbered { id: self.id, body })).await;
     }
 }
 
 impl Input {
-    /// Cancel-safe.
+    /// Writes the part of the input that lies beyond `self.offset`. Cancel-safe.
     async fn write(&mut self, ExecInput { offset, data, end, .. }: &ExecInput) -> io::Result<()> {
         let Some(to) = &mut self.to else { return Ok(()) };
         let end_offset = offset.saturating_add(data.len() as u64);
@@ -102,7 +101,7 @@ impl Input {
         self.is_in_line = data.last().map_or(self.is_in_line, |last| !matches!(last, b'\n' | b'\r'));
         to.flush().await?;
         if *end {
-            // A terminal cannot be closed in one direction.
+            // A terminal cannot be half-closed, so send Ctrl-D instead.
             if self.is_terminal {
                 to.write_all(&[END_OF_FILE; 2][..1 + usize::from(self.is_in_line)]).await?
             } else {
@@ -115,13 +114,13 @@ impl Input {
 }
 
 impl Command {
-    /// `share_bytes` is present if the caller may send in bulk.
+    /// Writes input to the command. `share_bytes` limits bulk payloads, if the caller supports them.
     async fn take_input(&self, given: &ExecInput, share_bytes: Option<usize>) -> ExecResult {
         if let Some(size) = given.terminal {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        // Bulk does not queue, so that a command holds only one payload.
+        // A bulk payload does not wait for the lock, so that each command buffers at most one.
         let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
         let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
         let offset_before = input.offset;
@@ -144,7 +143,7 @@ impl Command {
         let until = Instant::now() + POLL_TIMEOUT;
         let mut output = timeout_at(until, self.output.lock()).await.map_err(|_| busy())?;
         let next = output.read(after, share_bytes, until).await?;
-        // Under the lock, so that repeated queries do not each hold a copy.
+        // Send under the lock, so that retried queries do not each hold a copy of the output.
         to.send(Ok(ExecReply::Output(next))).await;
         Ok(())
     }
@@ -191,7 +190,7 @@ impl Command {
         }
     }
 
-    /// Ends when it is closed or abandoned, and then drops `work`.
+    /// Runs `work`, and returns only once the command is closed or abandoned, which cancels `work`.
     async fn attend(&self, work: impl Future<Output = ()>) {
         let run = async {
             work.await;
@@ -227,12 +226,12 @@ fn busy() -> ExecFailure {
 }
 
 impl Commands {
-    /// Without a runtime it refuses all.
+    /// Creates an empty table. If `runtime` is `None`, all commands are refused.
     pub fn new(runtime: Option<Arc<dyn Runtime>>) -> Self {
         Self { runtime, known: Arc::default() }
     }
 
-    /// Serves a query in a task of its own. `backend` is absent unless it may be running.
+    /// Serves a query in a new task. `backend` is `None` if the backend is not running.
     pub fn take(
         &self,
         Numbered { id, body: query }: Numbered<ExecQuery>,
@@ -248,7 +247,7 @@ impl Commands {
         });
     }
 
-    /// Responds unless it fails.
+    /// Handles a query and sends the response. The caller sends the response to an error.
     async fn serve(
         self,
         ExecQuery { backend, id, action, bulk, .. }: ExecQuery,
@@ -350,7 +349,7 @@ impl Commands {
     }
 }
 
-/// A command's place among those of its backend, until it is dropped.
+/// A command's entry in its backend's table, which is removed on drop.
 struct Entry {
     commands: Commands,
     backend: String,

@@ -1,4 +1,4 @@
-//! A command's output between its runtime and its caller. The next response fills while the last is underway.
+//! Buffers a command's output for its caller. The next response fills while the previous one is in flight.
 
 use super::pace;
 use crate::runtime::command::OutputPiece;
@@ -45,7 +45,7 @@ pub(super) fn output_buffer() -> (OutputWriter, OutputReader) {
 }
 
 impl OutputWriter {
-    /// Takes pieces as there is room for them, until they end.
+    /// Copies `pieces` into the buffer until the channel closes, waiting whenever the buffer is full.
     pub(super) async fn fill(&self, mut pieces: mpsc::Receiver<OutputPiece>) {
         let mut changes = self.0.subscribe();
         while let Some(piece) = pieces.recv().await {
@@ -84,12 +84,12 @@ impl OutputReader {
             let mut changes = self.unread.subscribe();
             let arrival = changes.wait_for(|unread| unread.bytes() > 0 || unread.exit.is_some());
             if timeout_at(until, arrival).await.is_err() {
-                // The number stays, so that a repetition that has waited for this request finds no gap.
+                // Keep the sequence number, so that a retry queued behind this request sees no gap.
                 return Ok(ExecOutput { sequence, ..ExecOutput::default() });
             }
             let mut next = ExecOutput { sequence: sequence + 1, ..ExecOutput::default() };
             self.unread.send_modify(|unread| {
-                // Callers rely on the response with the exit having no output.
+                // Send the exit status only in a response without output. Callers rely on that.
                 if unread.bytes() == 0 {
                     next.exit = unread.exit.take();
                 }

@@ -1,15 +1,15 @@
-//! How much of a command's input or output one message may carry.
+//! Adapts the size of a command's input and output messages to the link's speed.
 
 use holdfast_api::bulk::PAYLOAD_BYTES_MAX;
 use holdfast_api::exec::CHUNK_BYTES_MAX;
 use std::time::Duration;
 
-/// How long a message should take on the slowest link between caller and drone. Requests time out after 9 s,
-/// and the output of other commands waits behind it.
+/// Target transfer time of one message between caller and drone. It is short because requests time out after
+/// 9 s, and the output of other commands queues behind the message.
 const MESSAGE_TIME: Duration = Duration::from_millis(500);
-/// A short burst says little about a link, so a message is at most so many times as large as the last.
+/// Maximum growth factor from one message to the next, since a short burst says little about a link.
 const GROWTH_MAX: usize = 8;
-/// The commands of a backend share so many bytes in each direction.
+/// The payload budget that all commands of a backend share, in each direction.
 const BACKEND_BYTES_MAX: usize = 4 * PAYLOAD_BYTES_MAX;
 
 /// Returns the largest payload for each of a backend's commands.

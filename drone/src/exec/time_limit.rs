@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// How long a runtime may take to say whether a command has exited. Docker can block for 2 s after an exit.
+/// Timeout for checking whether a command has exited. Docker can block for 2 s after an exit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Waits for `exit`, and kills the command if it is still running after `limit`.

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-/// An audit takes at most this fraction of the time.
+/// The audit may use 1/`SHARE` of the elapsed time.
 const SHARE: u32 = 2_000;
-/// A job may have to wait for a slice.
+/// Bounds of one audit slice. Slices are short because a job may have to wait for one.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 const SLICE_MAX: Duration = Duration::from_millis(20);
 /// The pause after an audit has compared everything.
@@ -20,7 +20,7 @@ impl Auditor {
         Self { since: now }
     }
 
-    /// For how long the audit may go on now.
+    /// Returns how long the audit may run now, or `None` if it has not accrued a minimal slice.
     pub(super) fn take_slice(&mut self, now: Instant) -> Option<Duration> {
         let slice = Some(now.saturating_duration_since(self.since) / SHARE).filter(|it| *it >= SLICE_MIN)?;
         self.since = now;

@@ -1,10 +1,10 @@
-//! The versions of templates' code on this drone's disk. Everything here blocks.
+//! The cache of templates' code on this drone's disk. All functions block.
 //!
 //! ```text
 //!   DIR/files/code/<template>@<save>/   a checkout, of which backends see the tree
 //! ```
 //!
-//! A checkout is synced in `incoming`, and enters and leaves by one rename. So one that exists is complete.
+//! A checkout is synced in `incoming`, and is installed and removed by a rename, so it is never partial.
 
 use super::working_copies::{CODE, Incoming, WorkingCopies, entries};
 use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
@@ -22,9 +22,9 @@ use tracing::warn;
 pub(super) struct Checkouts {
     copies: Arc<WorkingCopies>,
     backends: BackendsDir,
-    /// When each version was last known to be needed. It is locked while versions are evicted.
+    /// When each version was last needed. Locked during eviction.
     used_at: Mutex<HashMap<CodeVersion, Instant>>,
-    /// When this process last found each version to match its listing.
+    /// When this process last verified each version against its listing.
     checked_at: Mutex<HashMap<CodeVersion, Instant>>,
 }
 
@@ -45,14 +45,14 @@ impl Checkouts {
         Ok(entries(&self.copies.place(CODE)?)?.into_iter().filter_map(parse).collect())
     }
 
-    /// Marks a version as used, and returns its tree if it is here.
+    /// Marks a version as used, and returns its tree if it is cached.
     fn find(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
         self.used_at.lock().insert(version.clone(), Instant::now());
         let tree = self.dir_of(version).join(CHECKOUT_TREE);
         Ok(tree.try_exists()?.then_some(tree))
     }
 
-    /// As [`Self::find`], for a version that was checked less than `age_max` ago.
+    /// Like [`Self::find`], but only if the version was verified less than `age_max` ago.
     pub(super) fn find_checked(
         &self,
         version: &CodeVersion,
@@ -62,7 +62,7 @@ impl Checkouts {
         if is_checked { self.find(version) } else { Ok(None) }
     }
 
-    /// As [`Self::find`], for a version that matches its listing now.
+    /// Like [`Self::find`], but verifies the version against its listing and returns `None` if it is damaged.
     pub(super) fn check(&self, version: &CodeVersion) -> io::Result<Option<PathBuf>> {
         let tree = self.find(version)?;
         if tree.is_none() || !damage_in_checkout(&self.dir_of(version)).is_empty() {
@@ -73,7 +73,7 @@ impl Checkouts {
         Ok(tree)
     }
 
-    /// The checkout of the same template that was uploaded closest in time, and so probably differs least.
+    /// Returns the same template's checkout that was uploaded closest to `wanted`, and likely differs least.
     pub(super) fn nearest(&self, wanted: &CodeVersion) -> io::Result<Option<PathBuf>> {
         let others = self.list()?.into_iter().filter(|it| it.template == wanted.template);
         let nearest = others.min_by_key(|it| it.save.sequence.abs_diff(wanted.save.sequence));
@@ -86,7 +86,7 @@ impl Checkouts {
         if self.find(version)?.is_some() {
             repair(&dir, &incoming.dir)?;
         } else {
-            // An operator may have deleted only its tree.
+            // Discard any remains of the checkout: an operator may have deleted only its tree.
             if dir.try_exists()? {
                 self.copies.discard(&dir)?;
             }
@@ -107,7 +107,7 @@ impl Checkouts {
         if expired(&mut self.used_at.lock()).is_empty() {
             return Ok(());
         }
-        // A backend whose journal this misses calls `find` after `began`.
+        // A backend created after this scan is safe too, since its call of `find` marks the version as used.
         let needed = self.needed_by_backends()?;
         let mut used_at = self.used_at.lock();
         used_at.extend(needed.iter().map(|version| (version.clone(), Instant::now())));
@@ -119,7 +119,7 @@ impl Checkouts {
         Ok(())
     }
 
-    /// Reads the journals, which also cover the backends of earlier drones, whether adopted or not.
+    /// Returns the versions named in the journals of unfinished backends, including those of earlier drones.
     fn needed_by_backends(&self) -> io::Result<Vec<CodeVersion>> {
         let mut needed = Vec::new();
         for dir in entries(self.backends.path())? {

@@ -1,4 +1,4 @@
-//! The task that retries closing a key without a backend until nothing is open, and its waiters.
+//! The closer: a task that retries the final save of a key without a backend, until its record is closed.
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
@@ -13,14 +13,14 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-/// Pauses between uploads that fail. They never stop, because the working copy may be the only one.
+/// Backoff for failed uploads. They are retried forever, since the working copy may be the only copy.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// How often a record is read until it is closed. A home must soon notice another drone's claim.
+/// How often an open record is polled. The home drone must notice another drone's claim quickly.
 const POLL: Duration = Duration::from_secs(1);
 /// Time between checks of the store while a start waits.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the key's closer, unless it runs or the key has a backend. Returns whether it runs now.
+/// Starts the key's closer, unless one is running. Returns false if the key has a backend instead.
 pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     let mut tasks = slot.tasks.lock();
     if keeper.is_watched(&slot.working_copy.lock()) {
@@ -33,7 +33,7 @@ pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     true
 }
 
-/// Makes attempts until nothing is open. A start aborts it.
+/// Retries closing the working copy until it is closed. A new backend of the key aborts this task.
 async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     keeper.loaded.cancelled().await;
     let KeyConfig { namespace, name: key, .. } = &slot.key;
@@ -78,7 +78,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     }
 }
 
-/// Has the closer make an attempt at once, and waits for that.
+/// Triggers an immediate attempt by the key's closer, and waits for the result.
 pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Result<Vec<Save>> {
     let slot = keeper.slot(key);
     let (waiter, result) = oneshot::channel();
@@ -97,7 +97,7 @@ pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig
         return;
     }
     info!(key.namespace, key = key.name, "its start waits for a save, since restarts keep interrupting that");
-    // A store that is silent fails a probe much sooner than a large upload.
+    // Probe the store meanwhile: a probe detects an unresponsive store much sooner than a large upload.
     let store_fails = async {
         loop {
             sleep(PROBE_INTERVAL).await;

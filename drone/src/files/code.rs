@@ -1,6 +1,6 @@
 //! Fetches each version of a template's code once for all its keys, and evicts the versions that are unused.
 //!
-//! A fetch asks no controller and ignores who owns the store: a save never changes, and it is verified.
+//! A fetch needs no controller and ignores who owns the store, since a save is immutable and verified.
 
 use super::checkouts::Checkouts;
 use super::keeper::{CodeDownload, FilesKeeper};
@@ -28,7 +28,7 @@ pub(super) async fn fetch_code(
     code: &Code,
     check_age_max: Duration,
 ) -> Result<PathBuf> {
-    // It becomes a part of a path.
+    // Validate the template's name, since it becomes part of a path.
     if !is_code_key(CODE_NAMESPACE, &code.template) {
         return Err(Failure::Other(format!("{:?} is not the name of a template", code.template)));
     }
@@ -58,7 +58,7 @@ fn start_download(keeper: Arc<FilesKeeper>, code: Code) -> CodeDownload {
     CodeDownload { progress, result }
 }
 
-/// The usual advice about a damaged save is for the files of a key.
+/// Formats `failure`. For a damaged save, replaces the advice meant for keys' files with advice for code.
 fn explain(failure: &Failure) -> String {
     let text = failure.to_string();
     if !failure.is_damage() {
@@ -82,7 +82,7 @@ async fn download(keeper: &FilesKeeper, code: &Code, progress: &Progress) -> Res
     };
     let earlier = on_disk(keeper, code, Checkouts::nearest).await?;
     let copies = Arc::clone(&keeper.copies);
-    // A sync reports the write errors since its descriptor was opened.
+    // Open the descriptor before writing: a sync reports only write errors since the open.
     let (incoming, disk) = blocking(move || Ok((copies.incoming()?, File::open(&copies.root)?))).await?;
     let store = keeper.store_of(&code.key());
     let checkout = store.check_out(code.save.id, &incoming.dir, earlier.as_deref(), progress);

@@ -1,4 +1,5 @@
-//! A controller's jobs about templates' code: to prefetch a version, and to relay an upload to the store.
+//! Handles a controller's jobs for templates' code: prefetching a version and relaying an upload to the
+//! store.
 
 use super::code::fetch_code;
 use super::keeper::FilesKeeper;
@@ -15,10 +16,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// A deploy checks cached code for damage, but not again each time that it polls.
+/// How long a check of cached code stays valid, so that a deploy's polls do not each repeat it.
 const CHECK_AGE_MAX: Duration = Duration::from_secs(60);
 
-/// Does a job in a task of its own. `output` is the session's lane that yields to renewals and reports.
+/// Runs a job in a new task. The reply goes to `output`, the session's low-priority queue.
 pub fn take_code_job(
     keeper: Arc<FilesKeeper>,
     Numbered { id, body: job }: Numbered<CodeJob>,
@@ -31,7 +32,7 @@ pub fn take_code_job(
             Err(_) => Err(Failure::NotYet("the drone has too many jobs about files; try again")),
         };
         let body = result.map_err(|failure| failure.for_controller());
-        // The controller fails the jobs of a session that has ended.
+        // If the session has ended, the controller has already failed the job.
         let _ = output.send(MessageFromDrone::CodeJobDone(Numbered { id, body })).await;
     });
 }
@@ -75,7 +76,7 @@ async fn put(keeper: &FilesKeeper, piece: &ObjectPiece) -> Result<()> {
     let name = parse_name(&piece.object)?;
     let whole = keeper.relayed_objects.lock().add(piece, Instant::now())?;
     let Some(data) = whole else { return Ok(()) };
-    // A manifest completes a save, which must not appear in a store that another cluster has taken over.
+    // A manifest completes a save, so first check that no other cluster has taken over the store.
     if name.part == 0 {
         let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
         keeper.health.check_owner(&Tenant::of(&log), Duration::ZERO).await?;

@@ -1,21 +1,21 @@
-//! Joins the pieces in which a controller relays an object of a template's code. This module does no IO.
+//! Reassembles objects of a template's code from the pieces that a controller relays. Does no IO.
 
 use holdfast_agent::files::{Failure, Result};
 use holdfast_api::code::{CODE_OBJECT_BYTES_MAX, ObjectPiece};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The most incomplete objects, of up to [`CODE_OBJECT_BYTES_MAX`] each. One more displaces the stalest.
+/// Limit on partial objects, of up to [`CODE_OBJECT_BYTES_MAX`] each. Beyond it, the stalest is evicted.
 const OBJECTS_MAX: usize = 24;
 /// An object counts as abandoned if no piece of it has arrived for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(120);
 
-/// The beginning of each transfer's object, and the time of its last piece.
+/// The bytes received so far and the time of the last piece, by transfer id.
 #[derive(Default)]
 pub(super) struct PartialObjects(HashMap<u64, (Vec<u8>, Instant)>);
 
 impl PartialObjects {
-    /// Returns the whole object if this is its last piece.
+    /// Appends `piece`, and returns the whole object if it is complete.
     pub(super) fn add(&mut self, piece: &ObjectPiece, now: Instant) -> Result<Option<Vec<u8>>> {
         let mut data = self.0.remove(&piece.transfer).map(|(data, _)| data).unwrap_or_default();
         if piece.offset != data.len() as u64 {

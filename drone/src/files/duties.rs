@@ -25,21 +25,21 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-/// Time between two runs of a duty while there is more to do.
+/// Interval between runs of a duty while it has work left.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Pauses between checks of a store that cannot be used.
+/// Backoff between checks of an unusable store.
 const HEAL_PAUSES: Backoff = Backoff::from_ms(250, 3_000);
 const DELETIONS_INTERVAL: Duration = Duration::from_secs(3_600);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
-/// Longest collection of one key. The next one continues it.
+/// Timeout for the garbage collection of one key. The next run continues the work.
 const COLLECT_MAX: Duration = Duration::from_secs(600);
 /// How long the collection of a key is postponed if its saves cannot be read.
 const POSTPONED_MS: u64 = 24 * 3_600_000;
-/// Lets a restart or a small final save finish first, since writeback delays every other sync on the disk.
+/// Delay before a sync, so that a restart or small final save can finish before writeback slows the disk.
 const SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// Announces the store in `condition`, and starts the duties. Never waits, so as not to delay adoptions.
+/// Announces the store in `condition` and starts the duties. Never blocks, so adoptions are not delayed.
 pub fn start_keeper(
     settings: FilesSettings,
     data_dir: &DataDir,
@@ -67,7 +67,7 @@ pub fn start_keeper(
     keeper
 }
 
-/// Gives each working copy of earlier drones a slot. One that fails is read again when its key is used.
+/// Loads the working copies on disk into slots. An unreadable copy is retried when its key is used.
 fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     let mut result = Ok(());
     for dir in keeper.copies.list()? {
@@ -85,7 +85,8 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     result
 }
 
-/// `knows_all_notes` is false if a working copy could not be read, which may have newer files than the store.
+/// Keeps closing the open records of keys without a backend. `knows_all_notes` is false if some working copy
+/// was unreadable, and so may be newer than the store.
 async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -97,7 +98,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
             debug!("cannot ask for unsaved files: {failure}");
             matches!(failure, Failure::NoReply(_))
         });
-        // The slots of keys without a working copy go once nothing refers to them.
+        // Drop the unreferenced slots of keys that have no working copy.
         keeper.slots.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || !slot.working_copy.lock().may_be_forgotten(Instant::now())
         });
@@ -105,7 +106,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     }
 }
 
-/// Returns whether there may be more to do soon.
+/// Asks the controller for unsaved keys and starts their closers. Returns true if more work is likely soon.
 async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result<bool> {
     let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
     if !log.is_owner {
@@ -131,7 +132,7 @@ async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result
     Ok(is_busy)
 }
 
-/// Checks the store once for each epoch, and for as long as it cannot be used.
+/// Checks the store's owner at each new epoch, and retries with backoff while the store is unusable.
 async fn keep_store_checked(keeper: Arc<FilesKeeper>) {
     let mut sessions = keeper.link.session.subscribe();
     let mut problems = keeper.health.problem.subscribe();
@@ -162,7 +163,7 @@ async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     keeper.health.check_owner(&Tenant::of(&log), Duration::MAX).await
 }
 
-/// Announces a shortage of watches and what was set aside, and deletes what was discarded.
+/// Periodically reports set-aside copies and any shortage of inotify watches, and purges discarded copies.
 async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     let mut was_failing = false;
     loop {
@@ -184,7 +185,7 @@ async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Catches up with the deletions that this drone has missed between two sessions.
+/// Applies the deletions of keys' files that this drone missed while it had no session.
 async fn keep_following_deletions(keeper: Arc<FilesKeeper>) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -197,7 +198,7 @@ async fn keep_following_deletions(keeper: Arc<FilesKeeper>) {
 
 async fn keep_collecting(keeper: Arc<FilesKeeper>) {
     loop {
-        // The drones of a store would otherwise collect the same keys together.
+        // Add jitter, so that the drones of a store do not collect the same keys at the same time.
         sleep(COLLECT_INTERVAL / 4 + jittered(COLLECT_INTERVAL, rand::random())).await;
         if let Err(failure) = collect(&keeper).await {
             debug!("cannot delete old saves: {failure}");
@@ -215,7 +216,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
         if record.is_current(log.epoch) {
             keeper.health.usable()?;
             let store = keeper.store_of(key);
-            // One clock that is ahead must not expire saves.
+            // Use the earlier of the two clocks, so that one fast clock cannot expire saves.
             let now_ms = wall_ms().min(log.wall_ms);
             let named = record.checkpoints.ids();
             let collection =
@@ -245,7 +246,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
     Ok(())
 }
 
-/// Syncs the file system when working copies wait for that, and then notes that they survive a power loss.
+/// Syncs the file system when working copies need it, and then records in their notes that they are durable.
 async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     loop {
         let slots =
@@ -258,7 +259,7 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
         let copies = Arc::clone(&keeper.copies);
         match blocking(move || Ok(sync(&copies, &File::open(&copies.root)?, &slots))).await {
             Ok(Ok(())) => {}
-            // The kernel may have dropped what it could not write, and a second sync would succeed.
+            // Stop for good: the kernel may have dropped the dirty pages, and a retry would falsely succeed.
             Ok(Err(e)) => {
                 return warn!("cannot sync the keys' files, so they will not be trusted after a reboot: {e}");
             }
@@ -270,12 +271,12 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Blocks.
+/// Syncs the file system and marks the notes of `slots` as synced. Blocks.
 fn sync(copies: &WorkingCopies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
     let began = Instant::now();
     copies.sync_file_system(root).and_then(|()| *copies.syncs.lock())?;
     for slot in slots {
-        // A note that cannot be written stays unsynced, and a working copy that is gone needs none.
+        // Ignore errors: the note then stays unsynced, or its working copy is gone.
         let _ = slot.change_note(|note| note.cover_by_sync(began));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Stores `files.exclude` beside a working copy, for saves by a later drone. Everything here blocks.
+//! Stores `files.exclude` beside a working copy, for saves by a later drone. All functions block.
 
 use super::slot::KeySlot;
 use super::working_copies::{read_json, sync_dir};
@@ -10,7 +10,7 @@ use std::{fs, io};
 const FILE: &str = "exclude";
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// Those of the backend that has had the working copy last. If they are lost, the saves leave nothing out.
+/// Reads the exclude patterns of the working copy's last backend. If they are lost, nothing is excluded.
 pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     if !slot.note().is_some_and(|note| note.excludes) {
         return Ok(Exclude::default());
@@ -19,7 +19,7 @@ pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     Ok(Exclude::new(&patterns).unwrap_or_default())
 }
 
-/// Makes the patterns durable. Returns whether they replace others, which may have left files unsaved.
+/// Stores the patterns durably. Returns true if they replace others, which may have left files unsaved.
 pub(super) fn replace(dir: &Path, patterns: &[String]) -> io::Result<bool> {
     let path = dir.join(FILE);
     let had_file = path.try_exists()?;

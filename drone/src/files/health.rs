@@ -16,9 +16,9 @@ use tracing::{info, warn};
 
 /// The disk counts as hung once an operation stalls this long without waiting for the store.
 const STALL_SECONDS_MAX: u32 = 30;
-/// How long a save relies on an earlier check of the store's owner.
+/// How long a save may rely on a cached check of the store's owner.
 pub(super) const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
-/// R2 and Google Cloud Storage allow one write a second to an object's name.
+/// Minimum time between probes. R2 and Google Cloud Storage allow one write per second to an object.
 const PROBE_INTERVAL: Duration = Duration::from_millis(1_200);
 
 #[derive(Clone)]
@@ -40,10 +40,10 @@ pub(super) struct StoreHealth {
     data_id: String,
     condition: watch::Sender<DroneCondition>,
     pub(super) problem: watch::Sender<Option<StoreProblem>>,
-    /// The latest owner that was as expected, and when it was asked for.
+    /// The last owner that matched this cluster, and when that read began.
     confirmed: Mutex<Option<(Owner, Instant)>>,
     healing: tokio::sync::Mutex<()>,
-    /// When the last probe has ended, and how. It is locked during a probe.
+    /// The end time and result of the last probe. Locked while a probe runs.
     last_probe: tokio::sync::Mutex<Option<(Instant, std::result::Result<(), FilesError>)>>,
 }
 
@@ -75,7 +75,7 @@ impl StoreHealth {
         });
     }
 
-    /// Keeps the first failure until the store recovers, since each change of the condition is a log entry.
+    /// Sets or clears the store's problem. Keeps the first failure, since each change costs a Raft log entry.
     fn set_problem(&self, new: Option<StoreProblem>) {
         self.problem.send_if_modified(|problem| {
             match (&*problem, &new) {
@@ -90,7 +90,7 @@ impl StoreHealth {
         });
     }
 
-    /// Fails with the known problem, without a request.
+    /// Returns the store's known problem as an error, without contacting the store.
     pub(super) fn usable(&self) -> Result<()> {
         self.problem.borrow().as_ref().map_or(Ok(()), |problem| Err(Failure::Other(problem.text.clone())))
     }
@@ -99,13 +99,13 @@ impl StoreHealth {
         self.problem.borrow().as_ref().is_some_and(|problem| problem.is_disowned)
     }
 
-    /// Runs an operation on the store for as long as it makes progress.
+    /// Runs a store operation, failing it if it stalls. Records store and ownership errors as the problem.
     pub(super) async fn transfer<T>(
         &self,
         progress: &Progress,
         operation: impl Future<Output = std::result::Result<T, FilesError>>,
     ) -> Result<T> {
-        // Ticks are counted instead of time, so that a pause of this process is not taken for a stall.
+        // Count ticks instead of elapsed time, so that a pause of this process does not look like a stall.
         let mut operation = pin!(operation);
         let mut steps = progress.steps();
         let mut stalled = 0;
@@ -128,7 +128,7 @@ impl StoreHealth {
         Err(error.into())
     }
 
-    /// As [`Self::transfer`], for an operation of a few requests.
+    /// Like [`Self::transfer`], for a short operation that reports no progress.
     pub(super) async fn request<T>(
         &self,
         operation: impl Future<Output = std::result::Result<T, FilesError>>,
@@ -151,7 +151,7 @@ impl StoreHealth {
         self.request(std::future::ready(result)).await
     }
 
-    /// Reported separately: a store that only refuses deletions passes every probe and serves all keys.
+    /// Reports a garbage collection failure. A store that only refuses deletions still serves all keys.
     pub(super) fn set_collection_problem(&self, problem: Option<&str>) {
         self.announce(|files| {
             if files.collection_problem.is_some() != problem.is_some() {
@@ -161,7 +161,7 @@ impl StoreHealth {
         });
     }
 
-    /// Reads the store's owner, unless it was this tenant less than `age_max` ago.
+    /// Checks that `tenant` owns the store. A cached confirmation younger than `age_max` is enough.
     pub(super) async fn check_owner(&self, tenant: &Tenant, age_max: Duration) -> Result<()> {
         if self
             .confirmed
@@ -202,7 +202,7 @@ impl StoreHealth {
         Ok(())
     }
 
-    /// Tells the log that this cluster owns the store, after claiming the store if `claim` allows that.
+    /// Claims the store if `claim` allows it, and records this cluster's ownership in the Raft log.
     pub(super) async fn acquire(
         &self,
         link: &ControllerLink,

@@ -1,4 +1,4 @@
-//! The jobs that a controller gives to the drone, since only drones have the store's credentials.
+//! Runs the controllers' jobs on keys' files. Drones run them because only they have the store's credentials.
 
 use super::closer::close_now;
 use super::code::evict_code;
@@ -24,22 +24,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-/// How long a job repeats queries that get no reply.
+/// How long a job retries queries that get no reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a backend's own request waits for its saver, which starts a little after an adoption.
+/// How long a backend's save request waits for its saver, which starts shortly after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a save may keep a backend from counting as ready.
+/// Maximum time for which a save may delay a backend's readiness.
 const SAVE_AFTER_START_MAX: Duration = Duration::from_secs(30);
-/// Between the attempts at the save that follows a command.
+/// Pause between attempts at the save that follows an exec command.
 const COMMAND_SAVE_PAUSE: Duration = Duration::from_millis(200);
 
 impl FilesKeeper {
-    /// Saves a backend that is about to count as ready, if it was saved while it started. That save may have half a migration, and
-    /// after the loss of this machine the key would go on from it.
+    /// Saves a backend again before it becomes ready, if it was saved during startup. That earlier save may
+    /// hold a half-done migration, from which the key would resume if this machine were lost.
     pub async fn save_after_start(self: Arc<Self>, key: KeyConfig, token: u64) {
         let slot = self.slot(&key);
         if slot.tasks.lock().saver.as_ref().is_some_and(|it| it.token == token && it.has_left_complete_save) {
-            // The saver reports a failure, and the key is better up than waiting for its store.
+            // Ignore failure: the saver reports it, and the key should serve rather than wait for its store.
             let _ = timeout(SAVE_AFTER_START_MAX, save_running(&self, &key, token)).await;
         }
     }
@@ -86,7 +86,7 @@ impl SavesFiles for FilesKeeper {
     }
 }
 
-/// Begins a job, which responds in the session that has asked for it.
+/// Starts a job, whose result is sent in the session that requested it.
 pub fn take_job(keeper: &Arc<FilesKeeper>, Numbered { id, body: job }: Numbered<FilesJob>) {
     let Some(session) = keeper.link.session.borrow().clone() else { return };
     let permits =
@@ -115,7 +115,7 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
             return Ok(Vec::new());
         }
         FilesJob::Look { key } => {
-            // If this fails, the next session repeats it.
+            // Ignore a failure of `drop_deleted`: the next session retries it.
             let (closed, _) = tokio::join!(close_now(keeper, &key), drop_deleted(keeper, Some(&key)));
             return closed;
         }
@@ -141,14 +141,14 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
     Ok(vec![repeat(RETRY_TIMEOUT, || replace(keeper, &slot, token, kind, source)).await?])
 }
 
-/// Waits for the next save pass of the backend with this token.
+/// Waits for the next save pass of the backend that holds `token`.
 async fn save_running(keeper: &FilesKeeper, key: &KeyConfig, token: u64) -> Result<Vec<Save>> {
     let (sender, result) = oneshot::channel();
     keeper.slot(key).request_save(token, SaveWaiter::Local(sender));
     Ok(result.await.map_err(|_| Failure::NotYet(NOT_RUNNING))??)
 }
 
-/// Succeeds if the backend with this token has ended, and all that it has written is saved.
+/// Succeeds if the backend with `token` has ended and all its writes are saved.
 async fn await_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig, token: u64) -> Result<()> {
     let closed = close_now(keeper, key).await;
     let record = keeper.read_owned(key).await?.record;
@@ -161,7 +161,7 @@ async fn await_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig, token: u64
     closed.and(Err(Failure::NotYet("the final save of its backend is not done")))
 }
 
-/// The id of the save to build on. It reads no manifest, since these jobs are the remedy for a damaged one.
+/// Returns the id of the save to build on. Reads no manifest, since these jobs must repair damaged ones.
 async fn head_id(keeper: &FilesKeeper, key: &KeyConfig, logged: &Logged) -> Result<Option<SaveId>> {
     if logged.is_current() {
         return Ok(logged.record.head_id());
@@ -182,13 +182,13 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
-    // A store that was filled from a backup has some earlier manifests only for their blocks.
+    // Hide incomplete saves: a store restored from a backup keeps some manifests only for their blocks.
     let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
     let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
     if !inherited.is_empty() {
         saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
     }
-    // A record from a backup can have names from before a deletion.
+    // Skip checkpoints older than a deletion, which a record restored from a backup may still list.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
     saves.sort_by_key(|save| Reverse(save.id));
@@ -196,7 +196,6 @@ async fn history(
     Ok(saves)
 }
 
-/// Does a `FilesJob::Fork`.
 async fn fork(
     keeper: &FilesKeeper,
     key: &KeyConfig,
@@ -222,7 +221,7 @@ async fn fork(
     }
 }
 
-/// Writes and commits an operator's save, without touching the key's working copy.
+/// Writes and commits an operator's restore or delete, without touching the key's working copy.
 async fn replace(
     keeper: &FilesKeeper,
     slot: &KeySlot,
@@ -233,11 +232,11 @@ async fn replace(
     let key = &slot.key;
     let logged = keeper.read_owned(key).await?;
     let generation = Generation { epoch: logged.log.epoch, token };
-    // An earlier attempt has succeeded, and its reply was lost.
+    // Return the save of an earlier attempt that succeeded but whose reply was lost.
     if let Some(save) = logged.record.head.filter(|head| head.id.generation == generation) {
         return Ok(save);
     }
-    // A save that cannot be committed would still be the largest in the store.
+    // Check the lock before writing: even an uncommitted save would become the newest in the store.
     let is_fenced = || Failure::Other("the lock on the key has expired; try again".to_owned());
     if logged.held_by != Some(token) {
         return Err(is_fenced());
@@ -256,7 +255,7 @@ async fn replace(
     let new = NewSave { logged_head: logged.record.head, ..keeper.new_save(slot, generation, kind, parent) };
     let save = match (keeper.health.request(keeper.store_of(key).copy(from, new)).await, from) {
         (Err(damage), Some(from)) if damage.is_damage() => {
-            // Going further back gives up saved changes, so the operator must ask for it.
+            // Only suggest the previous save. Falling back would lose saved changes, so the operator decides.
             let history = history(keeper, key, &logged, parent).await?;
             let why = match history.iter().find(|save| save.id < from) {
                 Some(Save { id, .. }) => {

@@ -1,4 +1,4 @@
-//! What the tasks of all keys share: slots, links to the controller and the store, permits and metrics.
+//! State shared by all keys' tasks: slots, links to the controller and the store, permits and metrics.
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
@@ -32,11 +32,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Concurrent final saves of large directories, and likewise downloads. Small ones do not wait for these.
+/// Limit on concurrent large final saves, and separately on large downloads. Small transfers are exempt.
 const BULK_TRANSFERS_MAX: usize = 12;
-/// Jobs that run at a time. One more fails.
+/// Limit on concurrent jobs. Further jobs fail.
 const JOBS_MAX: usize = 256;
-/// The same for jobs that wait for a save of a running backend.
+/// Limit on concurrent jobs that wait for a running backend's save.
 const SAVE_JOBS_MAX: usize = 4_096;
 const STOP_SECONDS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1.0, 2.0];
 
@@ -44,16 +44,16 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
-    /// The present session, if small saves can be sent in it.
+    /// The current session, if it accepts small saves.
     pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
-    /// Is cancelled once the working copies of earlier drones have their slots.
+    /// Cancelled once the working copies on disk are loaded into slots.
     pub(super) loaded: CancellationToken,
-    /// The keys of the working copies that earlier drones have left open, by backend.
+    /// The keys whose working copies earlier drones left open, by backend id.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
-    /// How many tasks watch or end each backend that is not in [`WorkingCopy::backends`].
+    /// The number of tasks that supervise or kill each backend not counted in [`WorkingCopy::backends`].
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,
@@ -64,11 +64,11 @@ pub struct FilesKeeper {
     pub(super) job_permits: Arc<Semaphore>,
     pub(super) save_job_permits: Arc<Semaphore>,
     pub(super) running_jobs: RunningJobs,
-    /// The uploads of a `FilesJob::Rescue`, which outlast the job.
+    /// The upload task of a `FilesJob::Rescue`, which outlives the job.
     pub(super) rescue: tokio::sync::Mutex<Option<tokio::task::JoinHandle<Result<()>>>>,
     pub(super) counters: FilesCounters,
     pub(super) stop_seconds: Histogram,
-    /// Destructors start tasks too, which must not panic while the drone exits.
+    /// Spawns tasks from destructors, where `tokio::spawn` could panic while the drone exits.
     pub(super) tasks: Handle,
     pub(super) backends: BackendsDir,
     pub(super) checkouts: Arc<Checkouts>,
@@ -76,10 +76,9 @@ pub struct FilesKeeper {
     pub(super) relayed_objects: Mutex<PartialObjects>,
 }
 
-/// A download of a template's code that is in progress.
 pub(super) struct CodeDownload {
     pub(super) progress: Progress,
-    /// The code's directory, or why the download has failed.
+    /// Resolves to the code's directory or an error message.
     pub(super) result: Shared<BoxFuture<'static, std::result::Result<PathBuf, String>>>,
 }
 
@@ -92,7 +91,7 @@ pub(super) struct FilesCounters {
 }
 
 impl FilesKeeper {
-    /// Announces the store in `condition`, and does no IO.
+    /// Creates the keeper and announces the store in `condition`. Does no IO.
     pub(super) fn new(
         settings: FilesSettings,
         data_dir: &DataDir,
@@ -143,31 +142,29 @@ impl FilesKeeper {
         self.slots.lock().values().filter(|slot| wanted(&slot.working_copy.lock())).cloned().collect()
     }
 
-    /// Whether a task of this process will see the end of the key's backend.
+    /// Returns true if a task of this process supervises the backend that uses `copy`.
     pub(super) fn is_watched(&self, copy: &WorkingCopy) -> bool {
         copy.backends > 0
             || copy.open_note().is_some_and(|note| self.watches.lock().contains_key(&note.backend))
     }
 
-    /// Sends its queries to this controller from now on.
     pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
         self.link.set_session(Some(sender));
         let takes_saves = self.settings.store.url() == CLUSTER_STORE;
         *self.small_save_session.lock() = if takes_saves { self.link.session.borrow().clone() } else { None };
     }
 
-    /// Fails the queries that have no reply yet.
+    /// Fails all pending queries.
     pub fn end_session(&self) {
         *self.small_save_session.lock() = None;
         self.link.set_session(None);
     }
 
-    /// Returns once this session has begun, so that the responses to its jobs cannot go to another one.
+    /// Waits until the session of `sender` is current, so that its jobs' results cannot go to another one.
     pub async fn wait_for_session(&self, sender: &mpsc::WeakSender<MessageFromDrone>) {
         self.link.wait_for_session(sender).await;
     }
 
-    /// Passes a reply to the task that waits for it.
     pub fn take_reply(&self, reply: Numbered<std::result::Result<FilesReply, FilesFailure>>) {
         self.link.take_reply(reply);
     }
@@ -180,7 +177,7 @@ impl FilesKeeper {
         self.logged(self.link.ask(FilesQuery::Read { key: key.clone() }).await?)
     }
 
-    /// Reads a record in order to write to the key's files, which needs a store that this cluster owns.
+    /// Reads a key's record before a write to its files. Fails unless this cluster owns the store.
     pub(super) async fn read_owned(&self, key: &KeyConfig) -> Result<Logged> {
         let logged = self.read(key).await?;
         if !logged.log.is_owner {
@@ -203,18 +200,18 @@ impl FilesKeeper {
         Logged::of(reply, self.settings.store.url())
     }
 
-    /// Returns what the log says after the change, with the verdict.
+    /// Proposes a change to the key's record, and returns the resulting record with the verdict.
     pub(super) async fn propose(&self, key: &KeyConfig, epoch: u64, change: FilesChange) -> Result<Logged> {
         self.logged(self.link.ask(FilesQuery::Change { key: key.clone(), epoch, change }).await?)
     }
 
-    /// As [`Self::propose`], where any other verdict than `Done` means deciding again.
+    /// Like [`Self::propose`], but any verdict other than `Done` becomes `Failure::Changed`.
     pub(super) async fn apply(&self, key: &KeyConfig, epoch: u64, change: FilesChange) -> Result<Logged> {
         let logged = self.propose(key, epoch, change).await?;
         if logged.log.verdict == Verdict::Done { Ok(logged) } else { Err(Failure::Changed) }
     }
 
-    /// Names a save whose upload begins now.
+    /// Allocates the id and parameters of a save that is about to be uploaded.
     pub(super) fn new_save(
         &self,
         slot: &KeySlot,
@@ -240,18 +237,17 @@ impl FilesKeeper {
         }
     }
 
-    /// One line about the files that make the saves of a running key slow, if there are any.
+    /// Returns a line that describes the files that slow down a running key's saves, if there are any.
     pub fn slow_files(&self, key: KeyConfig) -> Option<String> {
         let slot = self.slots.lock().get(&KeyConfig { tag: String::new(), ..key }).cloned()?;
         slot.live.lock().as_ref()?.slow_files()
     }
 
-    /// Whether a stopping drone has nothing more to wait for.
+    /// Returns true if no working copy is waiting for a save, so that the drone may exit.
     pub fn has_saved_all(&self) -> bool {
         self.loaded.is_cancelled() && self.slots_where(WorkingCopy::awaits_save).is_empty()
     }
 
-    /// Adds the metrics of files to a scrape.
     pub fn measure(&self, metrics: &mut Registry, condition: &holdfast_api::FilesCondition) {
         let store = self.settings.store.stats();
         let help = "Saves of keys' files that this drone has committed";

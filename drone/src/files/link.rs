@@ -1,4 +1,4 @@
-//! Queries about files to the controller of the present session, and their replies.
+//! Sends queries about files to the current session's controller.
 
 use crate::channels::query_link::{QueryLink, QuerySession};
 use holdfast_agent::files::{Failure, Result};
@@ -7,7 +7,7 @@ use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered,
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Longest wait for a session and a reply in it.
+/// Timeout of a query, including the wait for a session.
 const REPLY_MAX: Duration = Duration::from_secs(10);
 
 type QueryResult = std::result::Result<FilesReply, FilesFailure>;
@@ -31,7 +31,7 @@ impl ControllerLink {
     }
 }
 
-/// For a query that has a meaning only in this session.
+/// Sends a query that is valid only in `session`.
 pub(super) async fn ask_in(session: &FilesSession, body: FilesQuery) -> Result<FilesReply> {
     let asked = session.query(move |id| MessageFromDrone::FilesQuery(Numbered { id, body }), None);
     reply_within(REPLY_MAX, asked).await

@@ -10,7 +10,7 @@
 //!
 //! Templates' code uses the same store and disk: `code` fetches it into `checkouts`.
 //!
-//! To the agent, a backend is `loading` for a little longer, and obsolete if its files can never be saved.
+//! The agent sees only that a backend is `loading` for longer, or obsolete if its files can never be saved.
 
 mod auditor;
 mod checkouts;

@@ -1,4 +1,4 @@
-//! Tells the log of a save that takes too long.
+//! Reports overdue saves to the controllers.
 
 use super::keeper::FilesKeeper;
 use super::slot::KeySlot;
@@ -10,10 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-/// Time between attempts to report an overdue save.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Does a part of a save that precedes its commit, and tells the log if the save becomes overdue meanwhile.
+/// Runs `work`, a step before a save's commit, and reports the save if it becomes overdue meanwhile.
 pub(super) async fn reporting_overdue<T>(
     keeper: &FilesKeeper,
     slot: &KeySlot,
@@ -28,7 +27,7 @@ pub(super) async fn reporting_overdue<T>(
         let _done = done.drop_guard_ref();
         work.await
     };
-    // A report is never abandoned halfway, or it could reach the log after the commit that is to clear it.
+    // Never cancel a report in flight, or it could reach the log after the commit that should clear it.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
             slot.working_copy.lock().backlog.is_reported = true;

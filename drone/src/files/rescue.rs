@@ -1,7 +1,7 @@
 //! Before a take-over of the built-in store, uploads the closed copies whose saves the store has lost.
 //!
-//! The new save gets the next id after the lost one, in the same generation. So it takes that save's place in
-//! the order, and the take-over chooses among all drones by id. Open copies are saved after the take-over.
+//! The new save gets the next id after the lost one, in the same generation. It thus sorts like the lost save
+//! when the take-over chooses among all drones' saves by id. Open copies are saved after the take-over.
 
 use super::exclusions;
 use super::keeper::FilesKeeper;
@@ -17,11 +17,10 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// How long one job waits. The uploads go on after it.
+/// How long one job waits for the uploads, which continue in the background.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3);
 const KEYS_AT_ONCE: usize = 4;
 
-/// Does a `FilesJob::Rescue`.
 pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
     let mut running = keeper.rescue.lock().await;
     let task = running.get_or_insert_with(|| tokio::spawn(rescue_all(Arc::clone(keeper))));
@@ -30,7 +29,7 @@ pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
     ended.map_err(|error| Failure::Other(error.to_string()))?
 }
 
-/// One key's failure does not stop the others.
+/// Uploads every closed copy whose save is lost. One key's failure does not stop the others.
 async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
     keeper.loaded.cancelled().await;
     let mut uploads = Vec::new();
@@ -63,7 +62,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     let id = slot.working_copy.lock().name_save(base.generation, Some(base), 0);
     let new = NewSave {
         id,
-        // A final save would claim that no other drone has later writes of this generation.
+        // Not `End`, which would claim that no other drone has later writes of this generation.
         kind: SaveKind::Import,
         parent,
         donor: None,

@@ -1,4 +1,4 @@
-//! Watches the disk, and makes room for downloads. `holdfast_agent::files` has the rules.
+//! Monitors free disk space and makes room for downloads. The rules are in `holdfast_agent::files`.
 
 use super::keeper::FilesKeeper;
 use super::slot::{KeySlot, blocking};
@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Time between two readings of the disk while backends run, and otherwise.
+/// Intervals between readings of free space, with and without running backends.
 const POLL: Duration = Duration::from_millis(100);
 const IDLE_POLL: Duration = Duration::from_secs(2);
-/// The least time between two attempts to evict, and between two changes of the announced room.
+/// Minimum intervals between eviction attempts, and between updates of the announced free space.
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Directories that are measured at a time, for their limits and for a round each.
+/// Limit on concurrent measurements of directories, for limit checks and separately for growth rounds.
 const MEASURES_MAX: usize = 8;
-/// The least time for which a key that has filled the disk stays stopped, unless there is room again.
+/// Cooldown before a key that filled the disk may restart, unless space has been freed.
 const FILLER_PAUSE: Duration = Duration::from_secs(20);
 const FILLS_DISK: &str = "the drone's disk is nearly full, and this key's directory was growing most";
 
-/// Counts a download as promised until it is dropped.
+/// Reserves disk space for a download until it is dropped.
 pub(super) struct Promise<'a>(&'a Room, Usage);
 
 impl Drop for Promise<'_> {
@@ -40,7 +40,7 @@ impl FilesKeeper {
         blocking(move || copies.space()).await
     }
 
-    /// If the store was emptied, the closed working copies are all that is left.
+    /// Returns the evictable working copies. A disowned store may have been emptied, so then there are none.
     fn caches(&self) -> Vec<Arc<KeySlot>> {
         let are_caches = !self.health.is_disowned();
         self.slots_where(|copy| are_caches && copy.may_be_evicted())
@@ -62,7 +62,8 @@ impl FilesKeeper {
         let copies = Arc::clone(&self.copies);
         blocking(move || {
             slots.sort_by_cached_key(|slot| slot.dir.join(NOTE).metadata().and_then(|it| it.modified()).ok());
-            // One copy that cannot be deleted must not keep the others. The regular purge logs the failure.
+            // Ignore errors, so that one undeletable copy does not block eviction. The regular purge logs
+            // them.
             let _ = copies.purge();
             for slot in slots {
                 if copies.space()?.is_short(more) && slot.evict().unwrap_or(false) {
@@ -74,7 +75,8 @@ impl FilesKeeper {
         .await
     }
 
-    /// Makes room for a download. If it cannot fit, this fails and evicts nothing.
+    /// Reserves room for a download, evicting caches if necessary. If it cannot fit, fails and evicts
+    /// nothing.
     pub(super) async fn promise_room(&self, size: Usage) -> Result<Promise<'_>> {
         let mut changes = self.room.promised.subscribe();
         loop {
@@ -83,7 +85,7 @@ impl FilesKeeper {
             let mut space = self.space().await?;
             let mut room = space.download_room(Usage::default());
             if wanted.exceeds(room) {
-                // What was discarded may still take room.
+                // Purge first, since discarded copies may still take up space.
                 let copies = Arc::clone(&self.copies);
                 let _ = blocking(move || copies.purge()).await;
                 space = self.space().await?;
@@ -108,13 +110,13 @@ impl FilesKeeper {
                 }
                 return Ok(promise);
             }
-            // The sender outlives this call.
+            // This cannot fail, since the sender outlives this call.
             let _ = changes.changed().await;
         }
     }
 
-    /// Refuses a key that would go on filling the disk, until its working copy is saved and evicted. A key
-    /// that cannot be saved is only delayed, since it needs a backend to clean up.
+    /// Refuses to restart a key that filled the disk, until its working copy is saved and evicted. A key that
+    /// cannot be saved is only delayed, since it needs a backend to clean up.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
         let has_to_wait = filled_at.elapsed() < FILLER_PAUSE || slot.working_copy.lock().awaits_save();
@@ -195,7 +197,7 @@ pub(super) async fn keep_room(keeper: Arc<FilesKeeper>) {
 
 async fn evict(keeper: Arc<FilesKeeper>) {
     let has_caches = !keeper.caches().is_empty();
-    // A disk that fails here also fails the regular purge, which logs that.
+    // Back off without logging: the regular purge hits the same disk error and logs it.
     if !has_caches || keeper.make_room(Usage::default()).await.is_err() {
         sleep(EVICT_INTERVAL).await;
     }

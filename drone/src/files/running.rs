@@ -23,24 +23,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::{sleep_until, timeout_at};
 
-/// The passes of idle keys begin together, since waking the drone's threads costs more than a scan.
+/// Idle keys align their save passes to this period, since waking the drone's threads costs more than a scan.
 const GRID_MS: u128 = 500;
 
-/// The last point of the grid that is not after `due`.
+/// Rounds `due` down to a multiple of [`GRID_MS`].
 fn on_grid(due: Instant) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
     let past = due.saturating_duration_since(*ORIGIN).as_nanos() % (GRID_MS * 1_000_000);
     due - Duration::from_nanos(past as u64)
 }
 
-/// Has the guard stop a backend.
+/// Pauses a backend through its guard, so that its files can be captured.
 struct Stops {
     stopper: Stopper,
-    /// A write of its predecessor may still be in flight.
+    /// A write by the key's previous backend may still be in flight.
     has_stray_writer: bool,
     seconds: Histogram,
     gate: Arc<RwLock<()>>,
-    /// The backend runs at least as long as it was stopped.
+    /// The earliest time of the next pause, so that the backend runs at least as long as it was paused.
     next_at: Mutex<Instant>,
 }
 
@@ -72,11 +72,11 @@ pub(super) struct SaverTask {
     saver: Saver,
     stops: Arc<Stops>,
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
-    /// The jobs of the present save pass.
+    /// The requests that the current save pass will answer.
     waiters: Vec<SaveWaiter>,
-    /// Present while there are such jobs.
+    /// Marks the pass as awaited while `waiters` is not empty.
     awaited: Option<Awaited>,
-    /// The manifest of the present pass, if it is to be sent with its commit.
+    /// The manifest of the current pass, if it is to be sent with its commit.
     unsent: Option<Vec<u8>>,
     files: LiveFiles,
     auditor: Auditor,
@@ -84,7 +84,7 @@ pub(super) struct SaverTask {
 }
 
 pub(super) struct SaverStart {
-    /// The working copy equals the head.
+    /// The working copy equals the last committed save.
     pub(super) is_saved: bool,
     pub(super) has_stray_writer: bool,
 }
@@ -120,7 +120,7 @@ impl SaverTask {
         })
     }
 
-    /// Returns only if the backend's files can never be saved while it runs. It may be dropped at any time.
+    /// Runs save passes, and returns only if the running backend's files can never be saved. Cancel-safe.
     pub(super) async fn run(mut self) -> Option<()> {
         let KeyWorker { keeper, permit } = self.worker.clone();
         let mut outcome = Ok(FilesEvent::Done);
@@ -159,7 +159,7 @@ impl SaverTask {
                 {
                     return commit_small_save(&self.worker, parent, save, manifest, &mut self.waiters).await;
                 }
-                // Boxed, or each step of each pass would copy a future of that size.
+                // Box this large future, or every step would copy it.
                 return Box::pin(self.worker.carry_out(effect)).await;
             }
             SaverEffect::AwaitJobs { not_before, due } => {
@@ -210,9 +210,9 @@ impl SaverTask {
         SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
         let KeyWorker { keeper, permit: KeyPermit { slot, .. } } = &self.worker;
-        // While the store fails, a pass costs a probe instead of a stop.
+        // Check a failing store first, so that a pass costs a probe instead of a pause of the backend.
         keeper.health.heal(&tenant).await?;
-        // Another file system may have been mounted in a directory's place, which is cheap to find out.
+        // Always recheck a `file:` store's owner: it is cheap, and the directory may have been remounted.
         let age_max =
             if keeper.settings.store.url().starts_with("file:") { Duration::ZERO } else { OWNER_AGE_MAX };
         keeper.health.check_owner(&tenant, age_max).await?;
@@ -232,7 +232,7 @@ impl SaverTask {
     }
 }
 
-/// The task of a [`LiveUpload`].
+/// Captures and uploads a running backend's files. This is the task behind a [`LiveUpload`].
 async fn save_live(
     keeper: Arc<FilesKeeper>,
     slot: Arc<KeySlot>,

@@ -1,4 +1,4 @@
-//! Keeps a job from running twice at once when a controller repeats it in a new session.
+//! Deduplicates the jobs that a controller resends in a new session while they are still running.
 
 use holdfast_agent::files::Result;
 use holdfast_api::files_record::Save;
@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
-/// What the first successful attempt at a job has returned.
+/// The result of the first successful attempt at a job.
 type JobSuccess = OnceCell<Vec<Save>>;
 
-/// The jobs in progress that write to the store. The permits for jobs bound their number.
+/// The running jobs that write to the store. Their number is bounded by the job permits.
 #[derive(Default)]
 pub(super) struct RunningJobs(Mutex<Vec<(FilesJob, Weak<JobSuccess>)>>);
 
 impl RunningJobs {
-    /// Waits for an equal job that is in progress, and makes `attempt` only if there is none or it fails.
+    /// Shares the result of an identical running job. Runs `attempt` only if there is none or it fails.
     pub(super) async fn run_or_join(
         &self,
         job: FilesJob,
@@ -30,7 +30,7 @@ impl RunningJobs {
                 let saves = success.get_or_try_init(|| attempt).await?;
                 Ok(saves.clone())
             }
-            // These must see what has happened since an earlier one began.
+            // These jobs are never joined, since they must see changes made after an earlier one began.
             FilesJob::Look { .. }
             | FilesJob::Save { .. }
             | FilesJob::History { .. }

@@ -1,5 +1,4 @@
-//! A runtime that gives backends their template's code and their key's files, and has the files saved while
-//! they run and after each end.
+//! A runtime wrapper that gives backends their code and files, and saves the files during and after each run.
 
 use super::closer::{close, let_save_catch_up};
 use super::code::fetch_code;
@@ -31,7 +30,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 use tracing::warn;
 
-/// How long a key is renewed while its files are prepared. A stalled store fails sooner; a disk may not.
+/// Timeout for preparing a backend's files. A stalled store fails sooner, but a hung disk may not.
 const PREPARE_MAX: Duration = Duration::from_secs(3_600);
 const NO_STORE: &str = "this drone has no --files-store";
 
@@ -43,13 +42,13 @@ pub struct BackendWatch {
 }
 
 impl BackendWatch {
-    /// The backend need not have files.
+    /// Starts watching `backend`, which need not have files.
     pub fn new(keeper: &Arc<FilesKeeper>, backend: &str) -> Self {
         *keeper.watches.lock().entry(backend.to_owned()).or_default() += 1;
         Self { keeper: Arc::clone(keeper), backend: backend.to_owned(), is_gone: false }
     }
 
-    /// Returns `None` unless the backend has files.
+    /// Sets up saving and measuring of the backend's files. Returns `None` if it has none.
     async fn care(&self) -> Option<FilesCare> {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
@@ -91,14 +90,14 @@ impl Drop for BackendWatch {
     }
 }
 
-/// What runs beside a backend with files.
+/// The saver and the disk usage watch that run beside a backend with files.
 struct FilesCare {
     saver: Option<SaverTask>,
     usage: Arc<UsageWatch>,
 }
 
 impl FilesCare {
-    /// Saves the files, and has the backend terminated if that becomes impossible or they grow too large.
+    /// Saves the files, and requests the backend's termination if they cannot be saved or grow too large.
     async fn run(self, observations: &mpsc::Sender<Observation>) {
         let Self { saver, usage } = self;
         let save = async {
@@ -112,7 +111,7 @@ impl FilesCare {
     }
 }
 
-/// A backend's use of its key's slot. It aborts a save when it begins, and starts one when it is dropped.
+/// Marks a slot as used by a backend. Creating it aborts the closer, and dropping it starts the final save.
 struct SlotUse {
     keeper: Arc<FilesKeeper>,
     slot: Arc<KeySlot>,
@@ -123,7 +122,7 @@ impl SlotUse {
         let mut tasks = slot.tasks.lock();
         slot.working_copy.lock().backends += 1;
         tasks.waiters.clear();
-        // The start then waits for the permit, which the closer gives up when it has stopped.
+        // The start then waits for the key's permit, which the aborted closer releases.
         tasks.closer.take().inspect(|closer| closer.abort());
         drop(tasks);
         Self { keeper, slot }
@@ -141,16 +140,13 @@ impl Drop for SlotUse {
 
 #[derive(Clone)]
 pub struct WithFiles {
-    /// What runs the backends.
     pub inner: Arc<dyn Runtime>,
-    /// Absent without `--files-store`.
     pub keeper: Option<Arc<FilesKeeper>>,
-    /// The clock of the backends' deadlines.
     pub clock: DroneClock,
 }
 
 impl WithFiles {
-    /// The code comes before the files, so that a start that cannot get it leaves those untouched.
+    /// Fetches the code and then runs the backend. A failed fetch leaves the key's files untouched.
     async fn run_with_code(
         self,
         code: Box<Code>,
@@ -222,7 +218,8 @@ async fn while_loading<T>(
     }
 }
 
-/// Returns the directory for the backend and its saver, which both keep the key's permit.
+/// Prepares the working copy. Returns the backend's directory and its saver, which both hold the key's
+/// permit.
 async fn prepare(
     keeper: &Arc<FilesKeeper>,
     slot: &Arc<KeySlot>,
@@ -234,7 +231,7 @@ async fn prepare(
     let config = spec.files_config.clone().unwrap_or_default();
     let exclude = Exclude::new(&config.exclude)?;
     let excludes = !config.exclude.is_empty();
-    // Its last save may have files that the patterns now leave out.
+    // With new exclude patterns, the last save may contain files that must be dropped.
     let begins_to_exclude = excludes && slot.note().is_some_and(|note| !note.excludes);
     let limits = KeyLimits(config.max_bytes, config.max_files);
     let borrower =
@@ -277,7 +274,7 @@ async fn fail(backend: &str, what: &str, cause: &str, observations: &mpsc::Sende
 }
 
 /// Supervises a backend, forwards its observations, and saves and measures its files while it runs. Returns
-/// whether nothing of the backend is left.
+/// true if all its processes are gone.
 async fn ends_gone(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
     care: impl Future<Output = Option<FilesCare>>,

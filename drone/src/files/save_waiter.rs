@@ -1,4 +1,4 @@
-//! Those who wait for the next save pass of a running backend.
+//! Requests that wait for the next save pass of a running backend.
 
 use super::link::FilesSession;
 use holdfast_api::drone::MessageFromDrone;
@@ -8,17 +8,17 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 pub(super) const NOT_RUNNING: &str = "that backend is not running";
 
-/// Dropping it fails the wait.
+/// A pending save request, which fails if it is dropped.
 pub(super) enum SaveWaiter {
-    /// A request of the backend itself, or the end of a command in it.
+    /// A request from the backend's socket, or from an exec command that has exited.
     Local(oneshot::Sender<JobResult>),
     Job(SaveJob),
 }
 
-/// A `FilesJob::Save` of a controller.
+/// A controller's `FilesJob::Save`.
 pub(super) struct SaveJob {
     session: Arc<FilesSession>,
-    /// Absent once the controller knows the result.
+    /// The job's id, or `None` once the controller has the result.
     id: Option<u64>,
     _permit: OwnedSemaphorePermit,
 }
@@ -49,8 +49,8 @@ impl SaveWaiter {
         }
     }
 
-    /// The id of its job, if that came in this session. Each session numbers its jobs from 1, so an id from
-    /// an earlier one could acknowledge a write that the save does not have.
+    /// Returns the job's id if it arrived in `session`. Each session numbers its jobs from 1, so a stale id
+    /// could acknowledge a write that the save lacks.
     pub(super) fn job_in(&self, session: &Arc<FilesSession>) -> Option<u64> {
         match self {
             Self::Job(job) if Arc::ptr_eq(&job.session, session) => job.id,
@@ -58,7 +58,7 @@ impl SaveWaiter {
         }
     }
 
-    /// Records that a commit in this session has ended its job, which then needs no response.
+    /// Marks the job as answered by a commit in `session`, so that no separate response is sent.
     pub(super) fn note_commit_in(&mut self, session: &Arc<FilesSession>) {
         if let Self::Job(job) = self
             && Arc::ptr_eq(&job.session, session)

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const VARIABLE_PREFIX: &str = "AWS_";
-/// Longest wait for the links in a path to be resolved. Backends may be waiting to be adopted.
+/// Timeout for resolving a path's symlinks. It is short because backends may be waiting for adoption.
 const RESOLVE_MAX: Duration = Duration::from_millis(250);
 
 /// The `AWS_*` variables that the drone was started with.
@@ -26,7 +26,8 @@ impl StoreVariables {
         for (name, value) in std::env::vars_os() {
             let Some(name) = name.to_str().filter(|name| name.starts_with(VARIABLE_PREFIX)) else { continue };
             let Ok(c_name) = std::ffi::CString::new(name) else { continue };
-            // SAFETY: nothing else uses the environment, and the value follows `NAME=` in the writable block that the kernel has made.
+            // SAFETY: no other thread uses the environment, and the value follows `NAME=` in the writable
+            // block that the kernel set up.
             unsafe {
                 let original = libc::getenv(c_name.as_ptr());
                 std::env::remove_var(name);
@@ -40,7 +41,7 @@ impl StoreVariables {
     }
 }
 
-/// What the flags about files say.
+/// The settings from the `--files-*` flags.
 pub struct FilesSettings {
     pub(super) store: Store,
     pub(super) keep_ms: u64,
@@ -48,7 +49,7 @@ pub struct FilesSettings {
 }
 
 impl FilesSettings {
-    /// Returns `None` without `--files-store`. It makes no request to the store.
+    /// Opens the store without contacting it. Returns `None` if `--files-store` is not set.
     pub fn read(
         config: &Config,
         members: &Members,
@@ -83,7 +84,7 @@ impl FilesSettings {
     }
 }
 
-/// Whether one directory is or contains the other. Neither has to exist.
+/// Returns true if one directory equals or contains the other. Neither has to exist.
 fn overlap(first: &Path, second: &Path) -> bool {
     let [first, second] = [first, second].map(|path| {
         let given = path.to_owned();

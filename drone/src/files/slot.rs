@@ -1,4 +1,4 @@
-//! One key's state, its tasks and its directory, and the permit to work on them.
+//! A key's slot: its working copy's state, its tasks, its directory, and the permit to work on them.
 
 use super::save_waiter::SaveWaiter;
 use super::working_copies::{OtherStore, WorkingCopies, noted_at, overwrite_note, read_note};
@@ -17,14 +17,13 @@ use tokio::sync::{Notify, OwnedMutexGuard, RwLock, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Limits the threads that block on working copies. If the disk hangs, the drone needs the others.
+/// Limits the threads that block on working copies, so that a hung disk leaves the drone some threads.
 static THREADS: Semaphore = Semaphore::const_new(64);
 
-/// Work that has begun runs to its end even if this future is dropped.
+/// Runs `work` on a blocking thread. Once started, it runs to completion even if this future is dropped.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    // The semaphore is never closed.
     let permit = THREADS.acquire().await;
     spawn_blocking(move || (work(), permit).0).await?
 }
@@ -39,11 +38,11 @@ pub(super) struct CapturedSave {
     pub(super) unsent: Option<Vec<u8>>,
 }
 
-/// The way to the saver of the backend with this token. The permits of jobs bound it.
+/// The queue to the saver of the backend that holds `token`. The job permits bound its length.
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
-    /// The backend began from a complete save, and another has been captured since.
+    /// The backend started from a complete save, and a later, possibly partial state has been captured.
     pub(super) has_left_complete_save: bool,
 }
 
@@ -56,38 +55,38 @@ pub(super) struct SlotTasks {
     pub(super) saver: Option<SaverQueue>,
 }
 
-/// What a slot remembers of its working copy between two backends.
+/// A working copy's disk usage, remembered from one backend to the next.
 #[derive(Default, Clone, Copy)]
 pub(super) struct LastUsage {
     pub(super) used: Option<Usage>,
-    /// When its backend was stopped for filling the disk.
+    /// When the key's backend was killed for filling the disk.
     pub(super) filled_disk_at: Option<Instant>,
 }
 
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
-    /// Lock this before `working_copy`, so that a closer begins and ends by a state that still holds.
+    /// Lock this before `working_copy`, so that the closer never starts or exits based on stale state.
     pub(super) tasks: Mutex<SlotTasks>,
     pub(super) working_copy: Mutex<WorkingCopy>,
-    /// Ends a pause of the closer.
+    /// Wakes the closer from its pause.
     pub(super) asked: Notify,
-    /// Only the holder of the permit locks it.
+    /// The running backend's upload task. Only the holder of the key's permit locks this.
     pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
-    /// What the saves of the last backend know, until the final save has checked it. Dropping it blocks.
+    /// The last backend's change tracker, kept until the final save has checked it. Dropping it blocks.
     pub(super) live: Mutex<Option<LiveFiles>>,
     pub(super) last_usage: Mutex<LastUsage>,
     /// See [`crate::runtime::FilesDir::downloaded`].
     pub(super) downloaded: Mutex<Option<Save>>,
-    /// A stop of the backend holds it alone, since it would miss a command that is started meanwhile.
+    /// Write-locked while the backend is paused, since the pause would miss a command started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
     permit: Arc<tokio::sync::Mutex<()>>,
-    /// Held to move the working copy or access its note, because a sync is noted without a permit.
+    /// Held while moving the working copy or accessing its note, since syncs update notes without the permit.
     writing: Mutex<()>,
 }
 
-/// The right to work on a key's working copy. A running backend has it too.
+/// Exclusive access to a key's working copy. A running backend also holds it.
 #[derive(Clone)]
 pub(super) struct KeyPermit {
     pub(super) slot: Arc<KeySlot>,
@@ -95,7 +94,7 @@ pub(super) struct KeyPermit {
 }
 
 impl KeyPermit {
-    /// The work keeps the permit, so the next operation waits for it even if this one is cancelled.
+    /// Runs `work` on a blocking thread, which holds the permit to the end even if this future is dropped.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&KeySlot) -> io::Result<T> + Send + 'static,
@@ -132,7 +131,8 @@ impl KeySlot {
         self.working_copy.lock().note.clone()
     }
 
-    /// Has the waiter join the next save pass of the backend with this token, or fails it.
+    /// Queues `waiter` for the next save pass of the backend with `token`. Fails it if there is no such
+    /// backend.
     pub(super) fn request_save(&self, token: u64, waiter: SaveWaiter) {
         if let Some(saver) = self.tasks.lock().saver.as_ref().filter(|saver| saver.token == token) {
             drop(saver.waiters.send(waiter));
@@ -147,14 +147,14 @@ impl KeySlot {
         Some(joined.unwrap_or_else(|error| Err(Failure::Other(format!("the upload has failed: {error}")))))
     }
 
-    /// Waits for an upload that a backend has left behind.
+    /// Waits for any upload that the previous backend left running, and counts it as a setback.
     pub(super) async fn join_earlier_upload(&self) {
         if self.join_upload().await.is_some() {
             self.working_copy.lock().backlog.setbacks += 1;
         }
     }
 
-    /// Reads the note again, since the operator may have deleted or replaced the working copy. It blocks.
+    /// Rereads the note, since the operator may have deleted or replaced the working copy. Blocks.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _writing = self.writing.lock();
         let found = self.copies.examine(&self.dir, OtherStore::SetAside)?;
@@ -165,7 +165,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Changes the note durably, unless `change` returns false. It blocks.
+    /// Applies `change` to the note and writes it durably, unless `change` returns false. Blocks.
     pub(super) fn change_note(&self, change: impl FnOnce(&mut WorkingCopyMeta) -> bool) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
@@ -182,7 +182,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Makes `save` the note's base, without a sync. It blocks.
+    /// Writes `save` as the note's base, without fsync. Blocks.
     pub(super) fn note_commit(&self, save: SaveId) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
@@ -192,13 +192,13 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Whether a restore has put an earlier note in place of the one that this process knows. It blocks.
+    /// Returns true if the note on disk is older than the cached one, as after restoring a backup. Blocks.
     pub(super) fn has_earlier_note(&self) -> bool {
         let notes = read_note(&self.dir).ok().flatten().zip(self.note());
         notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)
     }
 
-    /// Blocks.
+    /// Drops the change tracker in `live`. Blocks.
     pub(super) fn forget_live(&self) {
         let live = self.live.lock().take();
         drop(live);
@@ -212,7 +212,7 @@ impl KeySlot {
         self.give_up(|| self.copies.set_aside(&self.dir, Some(&self.key), "the key cannot go on from them"))
     }
 
-    /// Removes the working copy. It blocks, and needs the permit.
+    /// Removes the working copy through `remove`. Blocks, and the caller must hold the permit.
     fn give_up(&self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         self.forget_live();
         let _writing = self.writing.lock();
@@ -222,7 +222,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Deletes the working copy if it is only a cache and nothing uses it. It blocks.
+    /// Deletes the working copy if it is an unused cache, and returns whether it did. Blocks.
     pub(super) fn evict(&self) -> io::Result<bool> {
         let Ok(_permit) = self.permit.try_lock() else { return Ok(false) };
         self.refresh()?;

@@ -1,8 +1,7 @@
-//! Sends a small save of a running backend to the built-in store in one query, which uploads it, commits it
-//! and ends the jobs that wait for it.
+//! The fast path for small saves to the built-in store: one query uploads the save, commits it and completes
+//! the jobs that wait for it.
 //!
-//! If that does not succeed, the save is uploaded like any other. So only that path deals with a store that
-//! is full, slow or damaged.
+//! On failure the save falls back to a normal upload, which alone handles a full, slow or damaged store.
 
 use super::keeper::FilesKeeper;
 use super::link::{FilesSession, ask_in};
@@ -16,13 +15,13 @@ use holdfast_files::ObjectName;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A session whose fastest reply took this long has a long or slow link.
+/// A session counts as distant if its fastest reply took at least this long.
 const FAR_REPLY: Duration = Duration::from_millis(10);
-/// The largest small save on such a link. An idle session sends only 4 KiB in a round trip, so an upload of
-/// its own is faster for more.
+/// Size limit of a small save in a distant session. An idle connection sends only 4 KiB per round trip, so a
+/// separate upload is faster for larger saves.
 const FAR_BYTES_MAX: usize = 6 << 10;
 
-/// The size up to which a manifest is to be sent with its commit.
+/// Returns the size up to which a manifest is sent together with its commit.
 pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
     match &*keeper.small_save_session.lock() {
         Some(session) if session.fastest_reply() < FAR_REPLY => SMALL_SAVE_BYTES_MAX,
@@ -31,8 +30,8 @@ pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
     }
 }
 
-/// Carries out a [`FilesEffect::Commit`] of a save that the store does not have yet. `waiters` are those of
-/// the pass that has captured it.
+/// Carries out a [`FilesEffect::Commit`] for a save that is not uploaded yet. `waiters` are the requests of
+/// the pass that captured it.
 pub(super) async fn commit_small_save(
     worker: &KeyWorker,
     parent: Option<SaveId>,
@@ -56,7 +55,7 @@ pub(super) async fn commit_small_save(
             other => replied = other.map(drop),
         }
     }
-    // Also if the outcome is unknown: the next save builds on this one, or has to read every file again.
+    // Upload even if the commit's outcome is unknown, or the next save would have to reread every file.
     let store = keeper.store_of(&slot.key);
     let upload = store.put_save(ObjectName { save: save.id, part: 0 }, vec![manifest.into()]);
     Box::pin(reporting_overdue(keeper, slot, keeper.health.request(upload))).await?;

@@ -1,4 +1,4 @@
-//! Measures the directory of a running backend, and has the backend stopped if that grows too large.
+//! Measures the directory of a running backend, and stops the backend if it grows too large.
 
 use super::slot::{KeySlot, blocking};
 use super::working_copies::DATA;
@@ -13,28 +13,27 @@ use tracing::{debug, warn};
 
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
-/// What all keys of the disk share.
+/// The disk space accounting that all keys share.
 #[derive(Default)]
 pub(super) struct Room {
     pub(super) trend: Mutex<DiskTrend>,
     pub(super) watches: Mutex<Vec<Weak<UsageWatch>>>,
     pub(super) has_new_watch: Notify,
-    /// What the downloads in progress take together.
+    /// The total space reserved by downloads in progress.
     pub(super) promised: watch::Sender<Usage>,
 }
 
-/// The watch over one backend's directory. It ends when it is dropped.
+/// Monitors the size of one backend's directory until it is dropped.
 pub(super) struct UsageWatch {
     pub(super) slot: Arc<KeySlot>,
     pub(super) usage: Mutex<KeyUsage>,
-    /// Locked during a measurement.
     measuring: tokio::sync::Mutex<()>,
     verdict: watch::Sender<Option<String>>,
 }
 
 impl UsageWatch {
-    /// Measures the directory first if it may exceed its limits, so that the new backend's writes do not
-    /// raise its allowance.
+    /// Starts watching. A directory that may exceed its limits is measured first, so that the new backend's
+    /// writes do not raise its allowance.
     pub(super) async fn begin(room: &Room, slot: &Arc<KeySlot>, limits: KeyLimits) -> Arc<Self> {
         let last = slot.last_usage.lock().used;
         let is_within = limits.is_unlimited() || last.is_some_and(|used| !used.exceeds(limits.usage()));
@@ -56,7 +55,7 @@ impl UsageWatch {
         watch
     }
 
-    /// Returns why the backend has to be stopped, once it has.
+    /// Waits until the backend must be stopped, and returns the reason.
     pub(super) async fn exceeded(&self) -> String {
         let verdict = self.verdict.subscribe().wait_for(Option::is_some).await.map(|it| it.clone());
         verdict.ok().flatten().unwrap_or_default()

@@ -20,10 +20,10 @@ use std::{fs, io};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// If no controller replies within this, the working copy is uploaded without one.
+/// Timeout for reading a record, after which the working copy is uploaded without a controller.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
-/// A worker holds the key's permit for as long as it exists.
+/// Carries out effects on one key's working copy, holding the key's permit while it exists.
 #[derive(Clone)]
 pub(super) struct KeyWorker {
     pub(super) keeper: Arc<FilesKeeper>,
@@ -31,12 +31,11 @@ pub(super) struct KeyWorker {
 }
 
 impl KeyWorker {
-    /// Waits for the key's permit.
     pub(super) async fn new(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> Self {
         Self { keeper: Arc::clone(keeper), permit: slot.acquire().await }
     }
 
-    /// Runs an operation to its end. It may be dropped at any time.
+    /// Drives the state machine `step` to completion, carrying out its effects. Cancel-safe.
     pub(super) async fn run<T>(
         &self,
         mut step: impl FnMut(&mut WorkingCopy, Result<FilesEvent>, Instant) -> NextEffects<T>,
@@ -131,7 +130,7 @@ impl KeyWorker {
         Ok(FilesEvent::Done)
     }
 
-    /// Adopts the unsaved files of a key that has moved to this store. A refresh would set them aside.
+    /// Adopts the unsaved files of a key that has moved to this store, before a refresh sets them aside.
     async fn follow_move(&self) -> Result<()> {
         let Self { keeper, permit } = self;
         if permit.slot.working_copy.lock().note.is_some() {
@@ -217,7 +216,7 @@ impl KeyWorker {
         let exclude = permit.on_disk(exclusions::read).await?;
         let progress = Progress::default();
         match keeper.health.transfer(&progress, store.is_newer_than(head, &dir, &exclude, &progress)).await {
-            // The working copy may be all that is left of the head.
+            // If the head is damaged, keep the working copy, which may be all that is left of it.
             Err(failure) if failure.is_damage() => Ok(false),
             Ok(true) => {
                 let key = &permit.slot.key;
@@ -234,7 +233,7 @@ impl KeyWorker {
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
         let _promise = keeper.promise_room(size).await?;
         let mut result = self.download(head, note.clone()).await;
-        // Other writers may have taken the room, and small files need more of it than their size.
+        // Evict more and retry: other writers may have used the space, and small files have overhead.
         if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
             && keeper.make_room(size.plus(size)).await?
         {
@@ -243,9 +242,9 @@ impl KeyWorker {
         if let (Err(failure), Some(head)) = (&result, head) {
             keeper.counters.download_failures.inc();
             if failure.is_damage() {
-                // Storage that is not mounted lacks every object too.
+                // Check the owner before reporting damage: an unmounted store also lacks every object.
                 keeper.health.check_owner(tenant, Duration::ZERO).await?;
-                // The next start reports it if this one cannot.
+                // Ignore failure: the next start reports the damage again.
                 let damaged = FilesChange::Damaged { head: head.id };
                 let _ = keeper.propose(&permit.slot.key, tenant.epoch, damaged).await;
             }
@@ -253,7 +252,7 @@ impl KeyWorker {
         result
     }
 
-    /// Waits for its namespace's permit if a transfer of this size is bulk.
+    /// Waits for the namespace's share of bulk transfers, if `size` is large enough to count as bulk.
     async fn bulk_share(&self, shares: &Shares, size: Usage) -> Option<Share> {
         if size.bytes > BULK_BYTES {
             Some(shares.acquire(&self.permit.slot.key.namespace, 1).await)
@@ -296,7 +295,7 @@ impl KeyWorker {
         if may_skip && self.is_untouched().await? {
             return Ok(None);
         }
-        // While the store fails, an attempt costs a probe instead of reading the whole directory.
+        // Check a failing store first, so that an attempt costs a probe instead of a directory scan.
         keeper.health.heal(&tenant).await?;
         let dir = slot.dir.join(DATA);
         let known = slot.last_usage.lock().used.filter(|used| used.bytes > BULK_BYTES);
@@ -317,7 +316,7 @@ impl KeyWorker {
         keeper.health.transfer(&progress, save).await
     }
 
-    /// Whether the stamps show that the last backend has changed nothing. Sends no request to the store.
+    /// Returns true if the file stamps show that the last backend changed nothing. Does not use the store.
     async fn is_untouched(&self) -> io::Result<bool> {
         let check = |slot: &KeySlot| {
             let live = slot.live.lock().clone();

@@ -1,4 +1,4 @@
-//! The working copies of keys' files on this drone's disk. Everything here blocks.
+//! The working copies of keys' files on this drone's disk. All functions block.
 //!
 //! ```text
 //!   DIR/files/copies/<hash>/key       whose working copy it is, and of which store
@@ -10,7 +10,7 @@
 //!   DIR/files/unsaved/<hash>-<time>/  a working copy that was set aside for the operator
 //! ```
 //!
-//! A working copy enters and leaves `copies` by one rename, so its note is never beside incomplete files.
+//! A working copy enters and leaves `copies` by one rename, so a note never sits beside incomplete files.
 
 use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
@@ -40,7 +40,7 @@ const UNSAVED: &str = "unsaved";
 const KEY: &str = "key";
 pub(super) const NOTE: &str = "note";
 pub(super) const DATA: &str = "data";
-/// A disk writes so many bytes completely or not at all.
+/// The size of a note: one sector, which a disk writes atomically.
 const NOTE_BYTES: usize = 512;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 
@@ -60,7 +60,7 @@ fn encode(note: &WorkingCopyMeta) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Replaces the note of the working copy in `dir`. Returns its file, which is not synced yet.
+/// Overwrites the note in `dir`, and returns its file, which is not synced yet.
 pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<File> {
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
@@ -71,15 +71,15 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// When the note in `dir` got its base and generation. Files that are restored have changed after that.
+/// Returns when the note in `dir` last got a new base or generation. Restored files have a later ctime.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }
 
-/// What to do with an open working copy that belongs to another store.
+/// How to treat an open working copy that belongs to another store.
 #[derive(PartialEq)]
 pub(super) enum OtherStore {
-    /// `--files-store` may be mistyped, and the backend still running.
+    /// Leave it in place: `--files-store` may be mistyped, and the backend may still be running.
     Keep,
     SetAside,
 }
@@ -87,16 +87,16 @@ pub(super) enum OtherStore {
 pub(super) struct WorkingCopies {
     pub(super) root: PathBuf,
     store: String,
-    /// The directories in `incoming` that are not to be deleted.
+    /// The directories in `incoming` that are in use, which a purge must skip.
     downloads: Mutex<HashSet<PathBuf>>,
     purging: Mutex<()>,
-    /// Whether all syncs have succeeded. The kernel reports an error only once, to whoever syncs first.
+    /// The last sync error, if any. It is stored because the kernel reports each error only once.
     pub(super) syncs: Mutex<nix::Result<()>>,
-    /// There is something to purge or to count.
+    /// Notified when there are copies to purge, or set-aside copies to count.
     pub(super) changed: Notify,
 }
 
-/// A working copy that is being made. It is deleted unless it is installed.
+/// A download directory in `incoming`, which is purged unless it is installed.
 pub(super) struct Incoming {
     copies: Arc<WorkingCopies>,
     pub(super) dir: PathBuf,
@@ -110,14 +110,14 @@ impl Drop for Incoming {
 }
 
 impl Incoming {
-    /// The key must have no working copy.
+    /// Moves the directory into place. The key must not have a working copy already.
     pub(super) fn install(self, key: &KeyConfig) -> io::Result<()> {
         fs::rename(&self.dir, self.copies.dir_of(key))
     }
 
-    /// Also creates the directory of the files, and makes everything durable.
+    /// Like [`Self::install`], but creates an empty `data` directory and makes everything durable.
     pub(super) fn install_empty(self, key: &KeyConfig) -> io::Result<()> {
-        // PostgreSQL refuses a directory that others can enter.
+        // Use mode 0700, since PostgreSQL refuses a directory that other users can enter.
         DirBuilder::new().mode(0o700).create(self.dir.join(DATA))?;
         sync_dir(&self.dir.join(DATA))?;
         sync_dir(&self.dir)?;
@@ -139,13 +139,13 @@ impl WorkingCopies {
         }
     }
 
-    /// The name is short because programs put Unix sockets there, whose paths have at most 107 bytes.
+    /// Returns the key's directory. The name is short to leave room for Unix socket paths (107 bytes).
     pub(super) fn dir_of(&self, key: &KeyConfig) -> PathBuf {
         let hash = Sha256::digest(format!("{}:{}{}", key.namespace.len(), key.namespace, key.name));
         self.root.join(COPIES).join(hex::encode(&hash[..16]))
     }
 
-    /// One of the directories in the root, which the operator may have deleted.
+    /// Returns the subdirectory `name` of the root, recreating it if the operator has deleted it.
     pub(super) fn place(&self, name: &str) -> io::Result<PathBuf> {
         let place = self.root.join(name);
         if !place.is_dir() {
@@ -155,14 +155,15 @@ impl WorkingCopies {
         Ok(place)
     }
 
-    /// The directories of all working copies. It also creates what will be needed on a full disk.
+    /// Lists all working copies. Also creates the subdirectories early, in case the disk fills up later.
     pub(super) fn list(&self) -> io::Result<Vec<PathBuf>> {
         self.place(INCOMING)?;
         self.place(UNSAVED)?;
         entries(&self.place(COPIES)?)
     }
 
-    /// Reads the working copy in `dir`, and moves it away if it is unusable. An error says nothing about it.
+    /// Reads the working copy in `dir`, and moves it away if it is unusable. On an error it may still be
+    /// valid.
     pub(super) fn examine(
         &self,
         dir: &Path,
@@ -192,7 +193,7 @@ impl WorkingCopies {
         Ok(None)
     }
 
-    /// The generation that wrote the working copy in `dir`, if that is open and of another store.
+    /// Returns the generation that opened the working copy in `dir`, if it is open and of another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
         if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
             .is_none_or(|owner| owner.store == self.store)
@@ -202,7 +203,7 @@ impl WorkingCopies {
         Ok(read_note(dir)?.and_then(|note| note.facts.opened))
     }
 
-    /// Durably makes the key's working copy one of this store.
+    /// Durably reassigns the key's working copy to this store.
     pub(super) fn adopt(&self, key: &KeyConfig) -> io::Result<()> {
         let dir = self.dir_of(key);
         let new = dir.join(KEY).with_extension("new");
@@ -220,7 +221,7 @@ impl WorkingCopies {
         write_synced(path, &serde_json::to_vec(&owner)?)
     }
 
-    /// Both files are synced, so that a power loss leaves no cached working copy that must be set aside.
+    /// Starts a new working copy. Syncs its key and note, so that a power loss cannot get it set aside.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;
@@ -229,7 +230,6 @@ impl WorkingCopies {
         Ok(incoming)
     }
 
-    /// Creates an empty directory for a download.
     pub(super) fn incoming(self: &Arc<Self>) -> io::Result<Incoming> {
         let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
         self.downloads.lock().insert(incoming.dir.clone());
@@ -243,7 +243,7 @@ impl WorkingCopies {
         nix::unistd::syncfs(root).inspect_err(|e| *syncs = Err(*e))
     }
 
-    /// Leaves a working copy to [`Self::purge`].
+    /// Moves a working copy to `incoming`, where [`Self::purge`] deletes it.
     pub(super) fn discard(&self, dir: &Path) -> io::Result<()> {
         fs::rename(dir, self.place(INCOMING)?.join(random_id()))?;
         self.changed.notify_one();
@@ -267,7 +267,7 @@ impl WorkingCopies {
         Ok(entries(&self.place(UNSAVED)?)?.len())
     }
 
-    /// This store's working copies that were set aside, each with its key and its last writer's generation.
+    /// Lists this store's set-aside working copies, each with its key and its last writer's generation.
     pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
@@ -282,15 +282,15 @@ impl WorkingCopies {
         Ok(found)
     }
 
-    /// Deletes what was discarded, and downloads that were given up, also by earlier drones.
+    /// Deletes discarded copies and abandoned downloads, including those of earlier drones.
     pub(super) fn purge(&self) -> io::Result<()> {
         let _purging = self.purging.lock();
         let mut dirs = entries(&self.place(INCOMING)?)?;
         dirs.retain(|dir| !self.downloads.lock().contains(dir) && dir.exists());
         if !dirs.is_empty() {
-            // Otherwise a power loss could bring a working copy back without some of its files.
+            // Sync the renames first, or a power loss could bring back a half-deleted working copy.
             sync_dir(&self.place(COPIES)?)?;
-            // Creating it could fail on a full disk.
+            // Avoid `place`, since creating the directory could fail on a full disk.
             if self.root.join(CODE).exists() {
                 sync_dir(&self.root.join(CODE))?;
             }
@@ -308,7 +308,7 @@ impl WorkingCopies {
     }
 }
 
-/// Milliseconds since 1970. Unlike leases, the dates of saves follow corrections of the clock.
+/// Returns the Unix time in milliseconds. Unlike leases, the dates of saves follow clock corrections.
 pub(super) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
@@ -321,7 +321,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// `None` means that the file is at fault. An error is ours, and must not cost a key its working copy.
+/// Returns `None` if the file is missing or damaged. Other errors must not cost a key its working copy.
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
         Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),

@@ -13,32 +13,29 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tracing::debug;
 
-/// Pauses between attempts to reach a guard that is alive but does not listen.
+/// Backoff between attempts to reach a guard that is alive but not listening.
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 
-/// A connection to a guard of an earlier drone.
 #[derive(Debug)]
 pub struct Link {
-    /// Its reports, from the first on.
+    /// The guard's reports, starting with the first.
     pub reader: BufReader<OwnedReadHalf>,
-    /// For updates.
     pub writer: OwnedWriteHalf,
     pub process: ProcessHandle,
-    /// What it said first.
     pub hello: Hello,
 }
 
-/// Refers to one process, even after its id is reused.
+/// A pidfd, which refers to the same process even after its pid is reused.
 #[derive(Debug)]
 pub struct ProcessHandle {
     pid: i32,
-    /// Readable once it has ended.
+    /// Becomes readable when the process exits.
     handle: AsyncFd<OwnedFd>,
 }
 
 impl ProcessHandle {
     pub(crate) fn new(pid: i32) -> io::Result<Self> {
-        // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
+        // SAFETY: an `OwnedFd` keeps the same open descriptor until it is dropped.
         let handle = unsafe { AsyncFd::register_with_interest(pidfd(pid)?, Interest::READABLE) }?;
         Ok(Self { pid, handle })
     }
@@ -47,15 +44,15 @@ impl ProcessHandle {
         self.pid
     }
 
-    /// Whether `pid`, which was reported to an earlier drone, is still an unreaped child of this guard.
-    /// Returns true if the guard has ended too, since that cannot be told then.
+    /// Returns true if `pid`, which was reported to an earlier drone, is still an unreaped child of this
+    /// guard. Also returns true if the guard has exited, since the answer is then unknown.
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {
         let Some(child) = processes::one(pid)? else { return Ok(false) };
-        // In this order: the child has another parent only once that one has ended.
+        // Check the guard after reading the child, which is reparented only once the guard has exited.
         Ok(child.parent == self.pid || processes::is_readable(self.handle.as_raw_fd()))
     }
 
-    /// SIGKILL; one that has ended already is fine.
+    /// Sends SIGKILL. Succeeds if the process has already exited.
     pub fn kill(&self) -> io::Result<()> {
         processes::if_there(processes::signal(self.handle.get_ref(), libc::SIGKILL)).map(drop)
     }
@@ -65,7 +62,7 @@ impl ProcessHandle {
     }
 }
 
-/// As [`processes::handle`]; a process that is not there is an error (`ESRCH`).
+/// Like [`processes::handle`], but fails with `ESRCH` if the process does not exist.
 pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
     processes::handle(pid)?.ok_or_else(|| Errno::ESRCH.into())
 }
@@ -80,7 +77,7 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
     let pid = stream.peer_cred()?.pid().ok_or_else(|| io::Error::other("it has no process number"))?;
-    // Before its first word: it lives then, so the number means it.
+    // Open the pidfd before reading the greeting, which then proves that the pid was not reused.
     let process = ProcessHandle::new(pid)?;
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);
@@ -93,8 +90,8 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     Ok(Link { reader, writer, process, hello })
 }
 
-/// Connects to a backend's guard, without a timeout: a stopped or slow guard still holds the deadline.
-/// Returns `None` once the guard has ended.
+/// Connects to a backend's guard, or returns `None` once it has exited. There is no timeout, since the
+/// deadline is enforced even if the guard is stopped or slow.
 pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
     let mut backoff = BACKOFF;
     loop {
@@ -104,7 +101,7 @@ pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
         }
         let looked_at = dirs.clone();
         let id = backend.to_owned();
-        // A look that failed has not found the guard gone.
+        // If the check fails, assume that the guard is alive.
         let lives = disk_tasks::run(move || looked_at.is_guarded(&id)).await.unwrap_or(true);
         if !lives {
             return None;

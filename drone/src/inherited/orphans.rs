@@ -1,27 +1,24 @@
-//! Reaps the processes that the drone inherits: as a child subreaper those of killed guards, and as PID 1 of a container every
-//! orphan in it, such as those of `docker exec`.
+//! Reaps the processes that the drone inherits: the children of killed guards (as a subreaper), and every
+//! orphan in its container (as PID 1), such as those of `docker exec`.
 //!
-//! The drone waits only for the exit status of guards, and of the firewall's programs, which count as guards.
+//! Only guards and the firewall's programs, which are registered as guards, are reaped by their own tasks.
 
 use holdfast_guard::processes;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often orphans are reaped.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// See [`guards`].
 pub static GUARDS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
-/// The guards that this process has started and not reaped yet. The lock is held while children are started, and while some are
-/// killed and reaped, so that no process id changes its meaning meanwhile. Tokio's threads wait for it, so nothing slow may be
-/// done under it.
+/// Locks the set of guards that this process has started and not yet reaped. Hold the lock while starting,
+/// killing or reaping children, so that no pid is reused meanwhile. It blocks tokio's threads, so hold it
+/// briefly.
 pub fn guards() -> MutexGuard<'static, BTreeSet<i32>> {
     GUARDS.lock()
 }
 
-/// Reaps orphans for as long as the drone runs.
 pub async fn reap_forever() {
     loop {
         tokio::time::sleep(INTERVAL).await;
@@ -31,7 +28,7 @@ pub async fn reap_forever() {
     }
 }
 
-/// Reaps the first exited child, unless it is a guard, which hides the rest until its own task reaps it.
+/// Reaps the first exited child, unless it is a guard. That blocks the rest until its own task reaps it.
 fn reap_one() -> bool {
     let guards = guards();
     // SAFETY: all zeros are a valid `siginfo_t`, whose pid stays 0 if no child has exited or the call fails.

@@ -1,11 +1,11 @@
-//! The drone's side of `--isolate-backends`: it connects backends to the network of `holdfast-network`, and
-//! takes that network over from the previous drone. The guard does the rest.
+//! The drone's side of `--isolate-backends`: connects backends to a `holdfast-network` network, which it
+//! takes over from the previous drone. The guard sets up the rest of the sandbox.
 //!
 //! Invariants:
 //!
 //! 1. With the flag, a backend starts isolated or not at all. A running one stays as it was started.
 //! 2. Only starts wait for the network. Adoptions, renewals and kills never do.
-//! 3. A drone that exits without a stop changes nothing in the network, so connections outlast a reload.
+//! 3. A drone that exits for a reload leaves the network unchanged, so connections survive.
 
 mod rules;
 mod settings;
@@ -37,13 +37,12 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-/// Longest time for which a start waits for its network.
+/// Timeout for attaching a starting backend to the network.
 const ATTACH_MAX: Duration = Duration::from_secs(30);
-/// Longest time for which a stopping drone waits for the removal of its network.
+/// Timeout for removing the network when the drone stops.
 const CLOSE_MAX: Duration = Duration::from_secs(10);
-/// Pause between two attempts to open the network.
 const OPEN_RETRY: Duration = Duration::from_secs(2);
-/// Bounds the threads that wait for the network, because kills need threads of the same pool.
+/// Limits the blocking threads that attach backends, because kills need threads from the same pool.
 static ATTACHING: Semaphore = Semaphore::const_new(32);
 
 #[derive(Debug, Clone)]
@@ -59,17 +58,17 @@ enum NetworkState {
 pub struct Isolation {
     state: watch::Sender<NetworkState>,
     addresses: watch::Sender<Option<ClusterAddresses>>,
-    /// Has seen the list that the network has. It stays locked while the network gets a newer one.
+    /// Tracks which address list the network has applied. Locked while a newer list is applied.
     applied: Arc<Mutex<watch::Receiver<Option<ClusterAddresses>>>>,
     exiting: CancellationToken,
 }
 
-/// A backend's link and port. Dropping it releases them, unless the drone is exiting.
+/// A backend's network link and port, which are released on drop unless the drone is exiting.
 #[derive(Debug)]
 pub struct Attached {
     pub attachment: Attachment,
     pub network: Arc<Network>,
-    /// The network namespace of a process that this drone starts.
+    /// The backend's network namespace, if it is a process that this drone starts.
     namespace: Option<OwnedFd>,
     exiting: CancellationToken,
 }
@@ -83,11 +82,11 @@ impl Drop for Attached {
 }
 
 impl Attached {
-    /// Listens in the namespace of [`Isolation::attach_process`], in place of a backend.
+    /// Binds a listener in the namespace from [`Isolation::attach_process`], standing in for a backend.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<TcpListener> {
         let namespace = self.namespace.as_ref().ok_or(io::ErrorKind::Unsupported)?.try_clone()?;
         let (sender, listener) = oneshot::channel();
-        // A thread of the pool would stay in that namespace.
+        // Use a dedicated thread, since a pooled one would stay in the namespace.
         std::thread::Builder::new().spawn(move || {
             let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
             let _ = sender.send(entered.and_then(|()| TcpListener::bind(address)));
@@ -95,7 +94,7 @@ impl Attached {
         listener.await.map_err(io::Error::other)?
     }
 
-    /// The fields of the guard's first line that isolate this backend. All others have their defaults.
+    /// Returns an [`Arm`] with the fields that isolate this backend, and defaults for the rest.
     pub fn for_guard(&self) -> io::Result<Arm> {
         let address = self.attachment.address;
         Ok(Arm {
@@ -109,8 +108,8 @@ impl Attached {
 }
 
 impl Isolation {
-    /// `None` for a drone without the flag and without isolated backends. `exiting` must be cancelled before
-    /// the runtime drops its tasks.
+    /// Opens the network. Returns `None` if isolation is off and no isolated backend is running. `exiting`
+    /// must be cancelled before the runtime drops its tasks.
     pub async fn start(
         config: &Config,
         data_id: &str,
@@ -122,7 +121,7 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Running backends would end if this drone refused to start, or kept them waiting.
+        // Fail or wait only if no backend may be running, since delaying their renewals would kill them.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -135,8 +134,7 @@ impl Isolation {
         Ok(Some(isolation))
     }
 
-    /// For a drone without the flag: keeps the network until the last of `survivors` has ended, if there
-    /// are any, and then removes it.
+    /// With isolation off, keeps the network until all `survivors` have ended, and then removes it.
     fn wind_down(config: NetworkConfig, survivors: Survivors, exiting: CancellationToken) -> Option<Self> {
         if survivors.is_empty() {
             spawn_blocking(move || {
@@ -164,7 +162,7 @@ impl Isolation {
         isolation
     }
 
-    /// Opens the network, for as long as that takes. Returns when all `survivors` have ended.
+    /// Opens the network, retrying forever, and keeps `survivors` attached until all have ended.
     async fn open_and_keep(self, config: NetworkConfig, survivors: Survivors) {
         let network = loop {
             match open(config.clone(), &survivors).await {
@@ -173,7 +171,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // Listed before any start can add to them.
+        // List the existing attachments before any new start can add one.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;
@@ -183,7 +181,7 @@ impl Isolation {
         Attached { attachment, network: Arc::clone(network), namespace, exiting: self.exiting.clone() }
     }
 
-    /// Waits for the first attempt to open the network, and fails while the latest one has failed.
+    /// Returns the network after the first attempt to open it. Fails if the latest attempt failed.
     pub async fn network(&self) -> io::Result<Arc<Network>> {
         let mut states = self.state.subscribe();
         loop {
@@ -229,7 +227,7 @@ impl Isolation {
             let permit = ATTACHING.acquire().await.map_err(io::Error::other)?;
             let thread = spawn_blocking(move || -> io::Result<Attached> {
                 let _permit = permit;
-                // A list that has arrived before the spawn must bind this backend from its first packet.
+                // Apply the latest address list first, so that it covers this backend from its first packet.
                 isolation.apply_addresses(&network)?;
                 let (attachment, namespace) = work(&network)?;
                 Ok(isolation.hold(&network, attachment, namespace))
@@ -241,7 +239,7 @@ impl Isolation {
         attached.map_err(|e| io::Error::other(format!("the drone cannot give it a network of its own: {e}")))
     }
 
-    /// Where the session publishes the cluster's addresses.
+    /// Returns the sender through which the session publishes the cluster's addresses.
     pub fn addresses(&self) -> watch::Sender<Option<ClusterAddresses>> {
         self.addresses.clone()
     }
@@ -251,7 +249,7 @@ impl Isolation {
         let _ = self.state.subscribe().wait_for(|state| matches!(state, NetworkState::Open(_))).await;
         while let Ok(network) = self.network().await {
             let isolation = self.clone();
-            // The network tries again by itself.
+            // Only log a failure, since the network retries by itself.
             if let Ok(Err(e)) = spawn_blocking(move || isolation.apply_addresses(&network)).await {
                 warn!("cannot apply the addresses of the cluster's machines and proxies: {e}");
             }
@@ -259,7 +257,7 @@ impl Isolation {
         }
     }
 
-    /// Blocks until the network has the latest list.
+    /// Applies the latest address list to the network, if it has changed. Blocks.
     fn apply_addresses(&self, network: &Network) -> io::Result<()> {
         let mut applied = self.applied.lock();
         let addresses = {
@@ -272,7 +270,7 @@ impl Isolation {
         network.set_cluster(addresses).inspect_err(|_| applied.mark_changed())
     }
 
-    /// Fails while new backends would not start, or might be unreachable.
+    /// Fails if new backends could not start or might be unreachable.
     pub async fn check(self) -> io::Result<()> {
         if matches!(*self.state.borrow(), NetworkState::Closed) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Translates what the controllers send into the network's terms.
+//! Converts the controllers' egress rules and address lists to the types of `holdfast-network`.
 
 use holdfast_api::drone;
 use holdfast_api::network::{Egress, EgressRule};

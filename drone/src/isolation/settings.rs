@@ -1,4 +1,4 @@
-//! The network's settings, and the check whether this machine can isolate backends with them.
+//! Builds the network's settings, and checks whether this machine can isolate backends with them.
 
 use super::subprocess;
 use crate::config::{Config, RuntimeKind};
@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use std::io;
 use std::net::Ipv4Addr;
 
-/// Why a drone that is to isolate backends does not start.
+/// The startup error of a drone that cannot isolate backends.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "--isolate-backends does not work on this machine: {0}. Repair that, or accept with --isolate-backends=false \
@@ -15,7 +15,7 @@ use std::net::Ipv4Addr;
 )]
 pub struct CannotIsolate(#[from] pub io::Error);
 
-/// The network's id follows from `data_id`, so it stays the same for as long as backends can be adopted.
+/// Builds the network's settings. Its id is a hash of `data_id`, so it is stable across adoptions.
 pub fn network_config(config: &Config, data_id: &str) -> NetworkConfig {
     let [a, b, c, d, ..]: [u8; 32] = Sha256::digest(data_id).into();
     NetworkConfig {
@@ -40,12 +40,12 @@ pub fn check_isolation(config: &NetworkConfig) -> Result<(), CannotIsolate> {
     Ok(())
 }
 
-/// The same for a drone of processes with the default settings.
+/// Runs [`check_isolation`] for the process runtime with default settings.
 pub fn check_isolation_defaults() -> Result<(), CannotIsolate> {
     check_isolation(&default_config())
 }
 
-/// Says which firewall would keep such a drone's backends from the internet, and what to do.
+/// Returns advice if a firewall would cut isolated backends off from the internet.
 pub fn check_firewall() -> io::Result<Option<String>> {
     holdfast_network::check_firewall(&default_config())
 }

@@ -1,4 +1,4 @@
-//! Runs the firewall's programs from a drone, which reaps and kills the children that it does not know.
+//! Runs the firewall's programs, registering them so that the drone does not reap or kill them as orphans.
 
 use crate::inherited::orphans::guards;
 use crate::resources::ports::between_trials;
@@ -8,19 +8,19 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output};
 
-/// The kernel ends a program that runs for longer.
+/// Time limit of a program, enforced by `SIGALRM`.
 const RUN_SECONDS_MAX: u32 = 30;
 
 /// Like [`Command::output`], but a program that cannot be executed looks like one that has aborted.
 pub(super) fn run(command: &mut Command) -> io::Result<Output> {
-    // SAFETY: only system calls between fork and exec.
+    // SAFETY: the closure makes only system calls between fork and exec.
     unsafe {
         command.pre_exec(|| {
-            // It must not overwrite the rules of the next drone.
+            // Die with the drone, so that the program cannot overwrite the next drone's rules.
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             libc::alarm(RUN_SECONDS_MAX);
-            // This closes the pipe on which `spawn` waits for the exec. A hanging disk can delay that
-            // forever, and renewals need the locks that are held meanwhile.
+            // Close the pipe on which `spawn` waits for the exec. A hung disk can delay the exec forever, and
+            // renewals need the locks that are held during `spawn`.
             libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
             Ok(())
         });

@@ -1,5 +1,4 @@
-//! The isolated backends that earlier drones have left running. They are found in `/proc`, so a guard that
-//! is stopped or slow delays nothing.
+//! Finds the isolated backends of earlier drones in `/proc`, so that a stopped or slow guard delays nothing.
 
 use super::Attached;
 use crate::disk::data_dir::{BackendsDir, file_id};
@@ -17,7 +16,7 @@ use tracing::warn;
 #[derive(Debug)]
 pub struct Survivors {
     dirs: BackendsDir,
-    /// The network namespace that all of them are linked to.
+    /// The router's network namespace, to which all these backends are linked.
     router: Option<OwnedFd>,
     /// Each backend's id and guard.
     guards: Vec<(String, ProcessHandle)>,
@@ -50,7 +49,7 @@ impl Survivors {
         self.router.as_ref().map(OwnedFd::try_clone).transpose()
     }
 
-    /// Keeps each of `found` until the guard of its backend has ended, and releases those without a guard.
+    /// Holds each attachment in `found` until its backend's guard exits, and releases those without a guard.
     pub(super) async fn keep_attached(self, found: Vec<Attached>) {
         let mut unclaimed: HashMap<u16, Attached> =
             found.into_iter().map(|it| (it.attachment.address.port(), it)).collect();
@@ -68,7 +67,7 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // Any of the rest may belong to these.
+        // Guards without a journal may own any unclaimed attachment, so wait for all of them.
         for guard in without_journal {
             let _ = guard.ended().await;
         }
@@ -77,7 +76,7 @@ impl Survivors {
     }
 }
 
-/// The guard among `pids` and the router that it holds, if the backend is isolated and belongs to `dirs`.
+/// Returns the guard among `pids` and its router namespace, if the backend is isolated and belongs to `dirs`.
 fn isolating_guard(
     dirs: &BackendsDir,
     backend: &str,
@@ -86,7 +85,7 @@ fn isolating_guard(
     let Some(log) = if_there(fs::metadata(dirs.guard_log(backend)))? else { return Ok(None) };
     for pid in pids {
         let Some(router) = HeldNamespace::Router.open(*pid)? else { continue };
-        // A drone of another cluster may have a backend with the same id.
+        // Match the guard by its log file, since another cluster's drone may have a backend with the same id.
         let stderr = if_there(fs::metadata(format!("/proc/{pid}/fd/2")))?;
         let is_ours = stderr.is_some_and(|stderr| file_id(&stderr) == file_id(&log));
         let is_fork = processes::one(*pid)?.is_none_or(|process| pids.contains(&process.parent));

@@ -1,7 +1,6 @@
-//! Sends backends' output to the controller that asks for it.
+//! Streams backends' output to the controller that requests it.
 //!
-//! Heartbeats and renewals have to get through, also on a slow line. So the session takes output only while nothing else
-//! waits, one small message at a time.
+//! Output is sent in small messages at low priority, so that heartbeats and renewals get through a slow link.
 
 use crate::logs::output_reader::Output;
 use holdfast_api::drone::{LogLines, MessageFromDrone, ReadLogs};
@@ -10,14 +9,13 @@ use std::collections::HashMap;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 
-/// Readers at a time. One more gets an error.
+/// Limit on concurrent readers. Further requests get an error.
 const READERS_MAX: usize = 16;
-/// Output in one message, in bytes. A longer line is cut.
+/// Maximum output per message. Longer lines are split.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024;
-// A byte that is no text becomes three.
+// Lossy UTF-8 decoding turns an invalid byte into three.
 const _: () = assert!(3 * MESSAGE_BYTES_MAX < LOGS_BYTES_MAX);
 
-/// The readers of one drone.
 #[derive(Debug, Default)]
 pub struct LogReaders {
     tasks: HashMap<u64, AbortHandle>,
@@ -25,12 +23,11 @@ pub struct LogReaders {
 }
 
 impl LogReaders {
-    /// Sends the output of later requests there.
     pub fn begin_session(&mut self, session: mpsc::Sender<MessageFromDrone>) {
         self.session = Some(session);
     }
 
-    /// Begins what a controller asks for, in place of what it has asked for under the same id.
+    /// Starts streaming output for `request`, replacing any earlier request with the same id.
     pub fn read(&mut self, request: &ReadLogs, output: impl FnOnce() -> Output) {
         let Some(session) = self.session.clone() else { return };
         self.tasks.retain(|_, task| !task.is_finished());
@@ -52,7 +49,7 @@ impl LogReaders {
         self.tasks.insert(request.id, task.abort_handle());
     }
 
-    /// Ends all: the session is over.
+    /// Cancels all readers when the session ends.
     pub fn end_all(&mut self) {
         for (_, task) in self.tasks.drain() {
             task.abort();
@@ -77,7 +74,7 @@ impl Reader {
                     break;
                 }
             }
-            // Someone waits for a sign of life, and lines may take long on a slow link.
+            // Send an empty message first as a sign of life, since the lines may be slow to arrive.
             if std::mem::take(&mut is_first) && !self.send(Vec::new(), false, None).await {
                 return;
             }
@@ -95,7 +92,7 @@ impl Reader {
         self.send(last, true, problem).await;
     }
 
-    /// Sends a message when the session has nothing else to send; false if it is over.
+    /// Queues a low-priority message. Returns false if the session has ended.
     async fn send(&self, lines: Vec<String>, last: bool, problem: Option<String>) -> bool {
         self.session
             .send(MessageFromDrone::Logs(LogLines { id: self.id, lines, last, problem }))
@@ -104,7 +101,7 @@ impl Reader {
     }
 }
 
-/// Takes whole lines off the front, as many as fit into a message. A line that is longer than that is cut.
+/// Removes as many whole lines from `unsent` as fit into a message. A longer line is split.
 fn take_lines(unsent: &mut Vec<u8>) -> Vec<String> {
     let part = unsent.get(..MESSAGE_BYTES_MAX.min(unsent.len())).unwrap_or_default();
     let end = match part.iter().rposition(|byte| *byte == b'\n') {

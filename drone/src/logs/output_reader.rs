@@ -1,4 +1,4 @@
-//! Reads a backend's output back from its files: the last lines, and what comes while its guard writes on.
+//! Reads a backend's output from its log files, like `tail` and `tail -f`.
 
 use crate::disk::data_dir::BackendsDir;
 use holdfast_guard::output::older;
@@ -10,31 +10,28 @@ use std::thread;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Longest part of the output in which the last lines are looked for, in bytes.
+/// How far back from the end of the output the last lines are searched for.
 pub const TAIL_BYTES_MAX: u64 = 1024 * 1024;
-/// Bytes that are read at once.
 const CHUNK_BYTES: u64 = 32 * 1024;
-/// Time between two looks for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Output in pieces, and at the end an error if it could not be read.
+/// A stream of output chunks, which ends with an error if reading fails.
 pub type Output = mpsc::Receiver<io::Result<Vec<u8>>>;
 
 /// Streams the last `lines` lines of a backend's output. With `follow`, it continues until the backend has
 /// ended or the receiver is dropped.
 pub fn read(dirs: BackendsDir, backend: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
-    // A thread of its own: the disk may hang.
+    // Read on a blocking thread, since the disk may hang.
     tokio::task::spawn_blocking(move || {
         if let Err(error) = read_to(&dirs, &backend, lines, follow, &sender) {
-            // Without a receiver no one wants to know.
             let _ = sender.blocking_send(Err(error));
         }
     });
     output
 }
 
-/// Gives what `read` returns, in one piece. It may block.
+/// Runs `read` on a blocking thread, and returns its result as a single chunk.
 pub fn read_whole(read: impl FnOnce() -> io::Result<Vec<u8>> + Send + 'static) -> Output {
     let (sender, output) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || sender.blocking_send(read()).is_ok());
@@ -67,11 +64,11 @@ fn read_to(
         }
     };
     while follow && !sender.is_closed() {
-        // Looked at first, so that nothing that it wrote before its end is missed.
+        // Check for the end before reading, so that the backend's last writes are not missed.
         let is_over = !dirs.is_guarded(backend);
         copy(&mut file, sender)?;
         let present = match open(&path) {
-            // Where the guard cannot make a hard link, the path is missing while it begins a new file.
+            // Without hard links, the path is briefly missing while the guard rotates the log.
             Err(error) if error.kind() == ErrorKind::NotFound && !is_over => {
                 thread::sleep(POLL_INTERVAL);
                 continue;
@@ -79,7 +76,7 @@ fn read_to(
             present => present?,
         };
         if present.metadata()?.ino() != file.metadata()?.ino() {
-            // The guard has begun a new file, so the old one is complete.
+            // The guard has rotated the log, so finish the old file and switch to the new one.
             copy(&mut file, sender)?;
             file = present;
             continue;
@@ -88,7 +85,7 @@ fn read_to(
             break;
         }
         if file.metadata()?.len() < file.stream_position()? {
-            // The drone has cut it.
+            // The drone has truncated the log, so start from its beginning.
             file.seek(SeekFrom::Start(0))?;
         }
         thread::sleep(POLL_INTERVAL);
@@ -96,14 +93,13 @@ fn read_to(
     Ok(())
 }
 
-/// The guard creates the file with the first output. Returns `None` if the backend ends without any, or the
-/// receiver is dropped.
+/// Waits for the guard to create the output log. Returns `None` if the backend ends or the receiver closes.
 fn wait_for_first_output(
     dirs: &BackendsDir,
     backend: &str,
     sender: &mpsc::Sender<io::Result<Vec<u8>>>,
 ) -> io::Result<Option<File>> {
-    // The controller's request times out without a first piece.
+    // Send an empty chunk, so that the controller's request does not time out.
     let _ = sender.blocking_send(Ok(Vec::new()));
     loop {
         let is_over = sender.is_closed() || !dirs.is_guarded(backend);
@@ -120,7 +116,7 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
-/// Passes on what is left of a file, unless no one wants it any more.
+/// Sends the rest of `file`, stopping early if the receiver is dropped.
 fn copy(file: &mut File, sender: &mpsc::Sender<io::Result<Vec<u8>>>) -> io::Result<()> {
     loop {
         let mut chunk = Vec::new();
@@ -131,13 +127,13 @@ fn copy(file: &mut File, sender: &mpsc::Sender<io::Result<Vec<u8>>>) -> io::Resu
     }
 }
 
-/// Returns the last lines of `older`, which may be missing, and `file`, which is left at its end.
+/// Returns the last `lines` lines of `older` (if it exists) plus `file`, leaving `file` at its end.
 fn last_lines(file: &mut File, older: &Path, lines: usize) -> io::Result<Vec<u8>> {
     let mut last = end_of(file, TAIL_BYTES_MAX)?;
     if line_starts(&last).nth(lines).is_none() {
         let room = TAIL_BYTES_MAX.saturating_sub(last.len() as u64);
         match open(older) {
-            // While a new file is begun, both names lead to the full one.
+            // During a rotation, both names refer to the same file.
             Ok(mut older) if older.metadata()?.ino() != file.metadata()?.ino() => {
                 let mut before = end_of(&mut older, room)?;
                 before.append(&mut last);
@@ -150,13 +146,12 @@ fn last_lines(file: &mut File, older: &Path, lines: usize) -> io::Result<Vec<u8>
     Ok(tail(last, lines))
 }
 
-/// The last lines of a text.
 pub fn tail(mut text: Vec<u8>, lines: usize) -> Vec<u8> {
     let begin = if lines == 0 { text.len() } else { line_starts(&text).nth(lines - 1).unwrap_or(0) };
     text.split_off(begin)
 }
 
-/// At most so many bytes from the end of a file.
+/// Reads up to the last `bytes_max` bytes of `file`.
 fn end_of(file: &mut File, bytes_max: u64) -> io::Result<Vec<u8>> {
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(bytes_max)))?;
@@ -165,7 +160,7 @@ fn end_of(file: &mut File, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(end)
 }
 
-/// Where the lines of a text begin that have another one before them, from the last to the first.
+/// Returns the start offsets of all lines except the first, in reverse order.
 fn line_starts(text: &[u8]) -> impl Iterator<Item = usize> + '_ {
     let ends = text.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n');
     ends.map(|(at, _)| at + 1).filter(|start| *start < text.len())

@@ -1,7 +1,7 @@
-//! The task that copies the output of ended backends into the archive, and prunes it. Nothing waits for it.
+//! The background task that copies the output of ended backends into the archive, and prunes it.
 //!
-//! A backend's directory has the file [`UNARCHIVED`] until its output is copied, so a periodic pass finds
-//! what a failure or an earlier drone has left.
+//! A backend's directory holds the marker [`UNARCHIVED`] until its output is copied, so a periodic pass can
+//! retry after a failure or a drone restart.
 
 use super::retention::FILE_BYTES_MIN;
 use super::{ArchiveHeader, OutputArchive, age, entries};
@@ -22,16 +22,15 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
-/// Ends that wait for the task. The next pass finds any others.
+/// Capacity of the queue of ended backends. The next pass picks up any overflow.
 const QUEUED_MAX: usize = 65_536;
-/// How long a container engine may take to send one backend's output.
+/// Timeout for reading one backend's output from the container engine.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the marker of a running backend is touched. After a power loss nothing else dates a container's
-/// end.
+/// How often a running backend's marker is touched, since only that dates a container's end after a power
+/// loss.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Returns the sender for the ids of backends whose ends are acknowledged. The task ends when that is
-/// dropped.
+/// Starts the task and returns its queue of ended backends' ids. Dropping the sender stops the task.
 pub fn start_archiver(
     archive: OutputArchive,
     dirs: BackendsDir,
@@ -46,7 +45,7 @@ struct Archiver {
     archive: OutputArchive,
     dirs: BackendsDir,
     runtime: Arc<dyn Runtime>,
-    /// Since the archive was last pruned.
+    /// Bytes added since the archive was last pruned.
     added_bytes: u64,
 }
 
@@ -125,7 +124,8 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Not the present time: the drone may have been down for longer than a key's deletion is remembered.
+        // Date the end by file times, since the drone may have been down longer than deletions are
+        // remembered.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let ended_at = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max();
         let header = ArchiveHeader { backend, provenance: *provenance };
@@ -140,7 +140,7 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
     fs::remove_file(dir.join(UNARCHIVED))
 }
 
-/// Returns the marked backends whose ends are acknowledged, and touches the markers of those that run.
+/// Returns the ended backends that are not archived yet, and touches the markers of running ones.
 fn find_unarchived(dirs: &BackendsDir) -> io::Result<Vec<String>> {
     let mut ended = Vec::new();
     for dir in entries(dirs.path())? {
@@ -150,7 +150,7 @@ fn find_unarchived(dirs: &BackendsDir) -> io::Result<Vec<String>> {
         if matches!(dir.join(JOURNAL).try_exists(), Ok(false)) {
             ended.push(backend.to_owned());
         } else if age(&metadata)? > TOUCH_INTERVAL && dirs.is_guarded(backend) {
-            // After a failure the backend's end is at worst dated too early.
+            // Ignore errors: at worst the backend's end is dated too early.
             let _ = File::open(marker).and_then(|marker| marker.set_modified(SystemTime::now()));
         }
     }

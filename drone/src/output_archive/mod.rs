@@ -4,8 +4,8 @@
 //!   DIR/output/<hash of the namespace>/<key's label>/<fencing token>
 //! ```
 //!
-//! Each file has a line of JSON that says whose output follows. Its modification time is the backend's end.
-//! Controllers forget a backend long before, so they ask all drones what they have of a key.
+//! Each file starts with a JSON header line that names the backend, and its modification time is the
+//! backend's end. Controllers forget backends much sooner, so they query all drones for a key's output.
 
 mod archiver;
 mod retention;
@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const HEADER_BYTES_MAX: u64 = 4096;
-/// The name of a file while it is written. Only one task writes.
+/// The temporary name of a file that is being written. There is only one writer.
 const INCOMING: &str = "incoming";
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ struct ArchiveHeader {
     provenance: Provenance,
 }
 
-/// All of its methods block.
+/// The archive of ended backends' output. All methods block.
 #[derive(Debug, Clone)]
 pub struct OutputArchive {
     path: PathBuf,
@@ -50,7 +50,7 @@ impl OutputArchive {
         self.path.join(label(&namespace)).join(label(key))
     }
 
-    /// Not synced, as output never is. A file that a power loss has left without its header is not listed.
+    /// Adds a backend's output, without fsync. A file that loses its header in a power loss is not listed.
     fn add(
         &self,
         key: &KeyConfig,
@@ -68,7 +68,7 @@ impl OutputArchive {
         fs::rename(dir.join(INCOMING), dir.join(token.to_string()))
     }
 
-    /// Opens a backend's file at the beginning of its output, if the scope includes it.
+    /// Opens the archived output for `token`, positioned after its header, if `scope` includes it.
     fn open(
         &self,
         scope: &ArchiveScope,
@@ -90,7 +90,7 @@ impl OutputArchive {
         )))
     }
 
-    /// A line of JSON for each backend in the scope, newest first.
+    /// Returns one JSON line for each archived backend in `scope`, newest first.
     pub fn index(&self, scope: &ArchiveScope) -> io::Result<Vec<u8>> {
         let files = entries(&self.dir_of(&scope.key))?;
         let mut tokens: Vec<u64> =
@@ -106,7 +106,7 @@ impl OutputArchive {
         Ok(lines)
     }
 
-    /// The last lines of a backend in the scope.
+    /// Returns the last `lines` lines of the archived output for `token`.
     pub fn read(&self, scope: &ArchiveScope, token: u64, lines: usize) -> io::Result<Vec<u8>> {
         let missing = || io::Error::new(ErrorKind::NotFound, "it is not in the archive");
         let (_, reader) = self.open(scope, token)?.ok_or_else(missing)?;
@@ -115,7 +115,7 @@ impl OutputArchive {
         Ok(tail(output, lines))
     }
 
-    /// Deletes what is too old or too much. It continues after a failure, and returns the last one.
+    /// Deletes expired files and those over the size limits. Continues after errors and returns the last.
     fn prune(&self, bytes_max: u64) -> io::Result<()> {
         let mut result = Ok(());
         let mut list = |dir: &Path| {
@@ -138,14 +138,14 @@ impl OutputArchive {
         }
         for path in retention::surplus(namespaces, bytes_max) {
             result = fs::remove_file(&path).and(result);
-            // This fails unless the key's directory is empty, and then that of the namespace.
+            // Remove the key's directory and then the namespace's, if they are empty.
             let _ = path.ancestors().skip(1).take(2).try_for_each(fs::remove_dir);
         }
         result
     }
 }
 
-/// A time far in the future counts as old too, so that a wrong clock keeps no file forever.
+/// Returns a file's age. Times far in the future count as old, so that a wrong clock keeps no file forever.
 fn age(metadata: &fs::Metadata) -> io::Result<Duration> {
     Ok(metadata.modified()?.elapsed().unwrap_or_else(|ahead| ahead.duration()))
 }

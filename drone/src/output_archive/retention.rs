@@ -1,5 +1,4 @@
-//! Decides which files leave the archive. When it is full, the namespace that uses most gives way, within
-//! that the key that uses most, and within that the oldest backend.
+//! Selects the files to evict from a full archive: from the largest namespace, its largest key, oldest first.
 
 use holdfast_api::output::{KEY_OUTPUTS_MAX, OUTPUT_KEEP_MS};
 use std::path::PathBuf;
@@ -7,7 +6,7 @@ use std::time::Duration;
 
 pub(super) const AGE_MAX: Duration = Duration::from_millis(OUTPUT_KEEP_MS);
 const KEY_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// A smaller file counts as this, which bounds the number of files.
+/// The minimum size that a file counts as, which bounds the number of files.
 pub(super) const FILE_BYTES_MIN: u64 = KEY_BYTES_MAX / KEY_OUTPUTS_MAX as u64;
 
 pub(super) struct ArchivedFile {
@@ -16,7 +15,7 @@ pub(super) struct ArchivedFile {
     pub(super) age: Duration,
 }
 
-/// Sorts files by their number and then by age, and replaces each number with the bytes up to that file.
+/// Sorts `files` by their number and then by age, and replaces each number with the cumulative size.
 fn with_running_totals(mut files: Vec<(u64, ArchivedFile)>) -> Vec<(u64, ArchivedFile)> {
     files.sort_by_key(|(number, file)| (*number, file.age));
     let mut total = 0;
@@ -27,7 +26,7 @@ fn with_running_totals(mut files: Vec<(u64, ArchivedFile)>) -> Vec<(u64, Archive
     files
 }
 
-/// The files to delete, given those of each key of each namespace.
+/// Returns the files to delete, given all files grouped by namespace and then by key.
 pub(super) fn surplus(namespaces: Vec<Vec<Vec<ArchivedFile>>>, bytes_max: u64) -> Vec<PathBuf> {
     let mut surplus = Vec::new();
     let mut all = Vec::new();

@@ -1,13 +1,12 @@
 //! Polls backends' TCP connections in the kernel's tables. [`crate::probes::usage`] decides which count.
 //!
-//! A connection that was opened and closed between two polls is seen by what it leaves behind if the backend's side closed it
-//! first; otherwise it is missed.
+//! A connection that opens and closes between two polls is seen only if the backend closed it first, which
+//! leaves a `TIME_WAIT` entry.
 //!
-//! Containers: a published port of this machine is served by `docker-proxy` for clients on this machine alone; others come
-//! by the kernel's address translation and are in no table of this machine. So for a container the tables of its own
-//! network namespace are read (`/proc/{pid of its first process}/net`), by its inner port. With a network of the machine
-//! itself (`host`) that is the same table. What another proxy inside the container's namespace keeps open counts.
-//! A process under `--isolate-backends` has a namespace of its own too, and is polled like a container.
+//! For a container, the tables of its own network namespace (`/proc/{pid}/net`) are read, by its inner port.
+//! Remote clients arrive by NAT and are not in the host's tables. Connections that a proxy inside the
+//! container keeps open count too. An isolated process also has its own namespace, and is polled the same
+//! way.
 //!
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
@@ -26,17 +25,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::debug;
 
-/// How often connections are polled.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Once the scans of a poll have taken this long, it skips the backends that were in use a moment ago.
+/// Scan time per poll, after which backends that were recently in use are skipped.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
 /// A connection that was closed this recently may have fallen between two polls of a draining backend.
 const BETWEEN_POLLS_MS: u64 = 100;
-/// Most rows of one table that are looked at. A machine with more has given nothing to be judged by.
+/// Maximum number of rows read from one table. A scan of a larger table fails.
 const ROWS_MAX: usize = 4_000_000;
-/// How long the kernel remembers a closed connection, in milliseconds (`TCP_TIMEWAIT_LEN`).
+/// How long the kernel lists a closed connection (`TCP_TIMEWAIT_LEN`).
 const TIME_WAIT_MS: u64 = 60_000;
-/// Length of the ticks that the kernel's tables count in, in milliseconds (`USER_HZ` is 100 everywhere).
+/// The length of a timer tick in the kernel's tables (`USER_HZ` is 100 everywhere).
 const TICK_MS: u64 = 10;
 /// With this much unread input the receive window may be full, and then a client's FIN never arrives.
 const UNREAD_BYTES_STALLED: u64 = 16 * 1024;
@@ -46,8 +44,8 @@ const TIME_WAIT: u8 = 0x06;
 const CLOSE_WAIT: u8 = 0x08;
 const LISTEN: u8 = 0x0A;
 
-/// Reads a row of `/proc/net/tcp` or `tcp6`, `sl local_address rem_address st tx:rx tr:when …`, with its local port. `None` for
-/// the heading and for listening sockets.
+/// Parses a row of `/proc/net/tcp` or `tcp6` (`sl local_address rem_address st tx:rx tr:when …`) into its
+/// local port and socket. Returns `None` for the heading and for listening sockets.
 fn row(line: &str) -> Option<(u16, Socket)> {
     let hex = |text| u64::from_str_radix(text, 16).ok();
     let mut fields = line.split_ascii_whitespace().skip(1);
@@ -61,7 +59,7 @@ fn row(line: &str) -> Option<(u16, Socket)> {
         ESTABLISHED if hex(unread)? < UNREAD_BYTES_STALLED => Socket::Open(id(None)),
         ESTABLISHED | CLOSE_WAIT => Socket::Stalled(id(Some(unread))),
         TIME_WAIT => {
-            // The kernel's timer may fire seconds late, and meanwhile the row no longer tells its age.
+            // Skip an expired timer: it may fire seconds late, so the row's age is unknown.
             let left = hex(fields.next()?.split_once(':')?.1).filter(|left| *left > 0)?;
             Socket::Closed { ago_ms: TIME_WAIT_MS.saturating_sub(left.saturating_mul(TICK_MS)) }
         }
@@ -71,7 +69,7 @@ fn row(line: &str) -> Option<(u16, Socket)> {
     Some((port, socket))
 }
 
-/// The address of a listening socket in a row of a table, if it has this port.
+/// Returns the local address in a table row, if the socket listens on `port`.
 fn listener(line: &str, port: u16) -> Option<IpAddr> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let local = socket_address(fields.next()?)?;
@@ -79,14 +77,13 @@ fn listener(line: &str, port: u16) -> Option<IpAddr> {
     (local.port() == port && state == LISTEN).then_some(local.ip())
 }
 
-/// Parses a row's `local_address` or `rem_address`.
 fn socket_address(field: &str) -> Option<SocketAddr> {
     let (address, port) = field.rsplit_once(':')?;
     Some(SocketAddr::new(ip_address(address)?, u16::from_str_radix(port, 16).ok()?))
 }
 
 fn ip_address(address: &str) -> Option<IpAddr> {
-    // Words of 32 bits, as the machine has them in memory.
+    // The address is printed as 32-bit words in native byte order.
     let word =
         |at: usize| u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16).ok().map(u32::to_ne_bytes);
     if address.len() == 8 {
@@ -96,7 +93,7 @@ fn ip_address(address: &str) -> Option<IpAddr> {
     <[u8; 16]>::try_from(words.as_flattened()).ok().map(|bytes| IpAddr::from(bytes).to_canonical())
 }
 
-/// The addresses on which something listens on a target's port. Blocks: see [`scan`].
+/// Returns the addresses that have a listener on the target's port. Blocks, like [`scan`].
 pub fn listeners(target: ScanTarget) -> io::Result<Vec<IpAddr>> {
     let mut found = Vec::new();
     for table in tables(target.pid) {
@@ -107,21 +104,21 @@ pub fn listeners(target: ScanTarget) -> io::Result<Vec<IpAddr>> {
     Ok(found)
 }
 
-/// Opens the TCP tables of a network namespace, each when its turn comes.
+/// Lazily opens the IPv4 and IPv6 TCP tables of a network namespace.
 fn tables(pid: Option<i32>) -> impl Iterator<Item = io::Result<BufReader<std::fs::File>>> {
     ["tcp", "tcp6"].into_iter().filter_map(move |table| match std::fs::File::open(net_of(pid).join(table)) {
-        // A kernel without IPv6.
+        // The kernel has no IPv6.
         Err(error) if error.kind() == ErrorKind::NotFound && table == "tcp6" => None,
         opened => Some(opened.map(BufReader::new)),
     })
 }
 
-/// The tables of a network namespace: that of a process, or this one's.
+/// Returns the `/proc` network directory of process `pid`, or of this process.
 fn net_of(pid: Option<i32>) -> PathBuf {
     pid.map_or_else(|| PathBuf::from("/proc/net"), |pid| format!("/proc/{pid}/net").into())
 }
 
-/// Collects a table's sockets on the given ports. Calls `bytes_acked` with the rows of stalled ones.
+/// Adds the table's sockets to `sockets`, for the ports in that map. Calls `bytes_acked` on stalled rows.
 fn add(
     mut table: impl BufRead,
     sockets: &mut HashMap<u16, Vec<Socket>>,
@@ -137,7 +134,7 @@ fn add(
             && let Some(sockets) = sockets.get_mut(&port)
         {
             sockets.push(match socket {
-                // A small write is acknowledged at once, so the row hardly ever shows it as queued.
+                // Mix in the acknowledged bytes, since a small write is acked too fast to show up as queued.
                 Socket::Stalled(id) => Socket::Stalled(id.wrapping_add(bytes_acked(&line).unwrap_or(0))),
                 other => other,
             });
@@ -168,7 +165,7 @@ fn scan(pid: Option<i32>, ports: impl Iterator<Item = u16>) -> io::Result<HashMa
 /// A network namespace's TCP counters, for IPv4 and IPv6 together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Counters {
-    /// Connections that have come in so far.
+    /// Total incoming connections so far.
     accepted: u64,
     /// Connections that are established now, in either direction.
     established: u64,
@@ -189,19 +186,18 @@ impl Counters {
 pub struct Polled {
     token: u64,
     target: ScanTarget,
-    /// The drone's own connections to it.
+    /// The drone's own liveness probes of this backend.
     pub probes: ProbeLog,
     /// The counters before the last scan, not counting probes, and that scan's result.
     last: Mutex<(Option<Counters>, Usage)>,
 }
 
 impl Polled {
-    /// A backend with this fencing token, which has not been polled yet.
     pub fn new(token: u64, target: ScanTarget) -> Self {
         Self { token, target, probes: ProbeLog::default(), last: Mutex::default() }
     }
 
-    /// What can be said without a scan, in a poll whose scans have taken this long so far.
+    /// Returns the backend's activity if a scan can be skipped. `scans_took` is this poll's scan time so far.
     fn without_scan(&self, counters: Counters, scans_took: Duration) -> Option<PortActivity> {
         let (last, usage) = &*self.last.lock();
         let now = Instant::now();
@@ -213,8 +209,7 @@ impl Polled {
     }
 }
 
-/// Polls these backends, with at most one scan for each network namespace. Returns what [`holdfast_agent::Input::Connections`]
-/// holds. Blocks: see [`scan`].
+/// Polls `backends` for [`holdfast_agent::Input::Connections`], with one scan per namespace at most. Blocks.
 pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Option<PortActivity>)> {
     let mut namespaces: BTreeMap<Option<i32>, Vec<(&String, &Polled)>> = BTreeMap::new();
     for (id, polled) in backends {
@@ -225,7 +220,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
-        // The machine's own counters change all the time, and one scan serves all processes.
+        // Use the counters only for a private namespace. The host's change constantly.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read
@@ -252,8 +247,8 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     found
 }
 
-/// Returns those of these backends that certainly have no connection. One that only the backend has closed
-/// counts, since its client may still be reading the response. Blocks: see [`scan`].
+/// Returns the backends that certainly have no connection. A connection closed only by the backend still
+/// counts, since its client may be reading the response. Blocks, like [`scan`].
 pub fn quiet_backends(mut backends: Vec<(String, ScanTarget)>) -> BTreeSet<String> {
     let is_over = |socket: &Socket| matches!(socket, Socket::Closed { ago_ms: BETWEEN_POLLS_MS.. });
     let mut quiet = BTreeSet::new();

@@ -1,7 +1,7 @@
 //! The liveness check: probes a ready backend until it has failed too many probes in a row.
 //!
-//! A failure must be the backend's. Time in which the drone did not run does not count towards a probe's timeout, and a probe
-//! that the drone could not send neither fails nor passes.
+//! Only the backend's own failures count. Time in which the drone did not run is excluded from a probe's
+//! timeout, and a probe that the drone could not send neither fails nor passes.
 
 use crate::probes::prober::{ProbeStyle, Prober, failure_text};
 use crate::probes::usage::ProbeLog;
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 /// A probe's timeout is a series of sleeps of this length, so a stall of the drone uses up only one of them.
 const TIMEOUT_STEP: Duration = Duration::from_millis(100);
-/// The rest of a response is read within these bounds, so that the backend logs no broken pipe.
+/// Limits on draining the rest of a response, which keeps the backend from logging a broken pipe.
 const REST_BYTES_MAX: u64 = 1024 * 1024;
 const REST_WAIT_MAX: Duration = Duration::from_millis(250);
 
@@ -23,18 +23,18 @@ const REST_WAIT_MAX: Duration = Duration::from_millis(250);
 enum Verdict {
     Passed,
     Failed(String),
-    /// The drone lacks something, such as a file descriptor or a local port.
+    /// The drone is out of a resource, such as file descriptors or local ports.
     NotSent(String),
 }
 
-/// Returns once the backend has failed its check, with the message for its status.
+/// Probes the backend until it fails its liveness check, and returns the status message.
 pub async fn until_failed(prober: &Prober, live: &LiveCheck, log: &ProbeLog) -> String {
     let every = live.interval();
     let failures = live.failures_max();
     let refusals = AtomicUsize::new(0);
     let last =
         repeat(&prober.backend, every, failures, || probe(prober, &refusals, &live.http, every, log)).await;
-    // The path comes last: a long one is cut off.
+    // Put the path last, since a long message is truncated.
     format!("it failed its liveness check {failures} times in a row ({last}): GET {}", live.http)
 }
 
@@ -64,8 +64,8 @@ async fn repeat<F: Future<Output = Verdict>>(
     }
 }
 
-/// Each of the backend's `refusals` of a host name makes the next probe use another. The [`ProbeLog`] has no
-/// room for trying them all at once.
+/// Sends one probe. Each refusal of a host name, counted in `refusals`, moves the next probe to another name.
+/// Trying all names at once would overflow the [`ProbeLog`].
 async fn probe(
     prober: &Prober,
     refusals: &AtomicUsize,

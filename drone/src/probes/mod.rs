@@ -1,4 +1,4 @@
-//! Finds out whether a backend is ready, alive and in use.
+//! Probes whether a backend is ready, alive and in use.
 
 pub mod connections;
 pub mod liveness;

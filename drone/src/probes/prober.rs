@@ -10,17 +10,16 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// How every HTTP/1 response begins.
 const HTTP: &[u8; 5] = b"HTTP/";
-/// Length of the first line of such a response up to its status: `HTTP/1.1 200`.
+/// Length of a response's first line up to the end of its status code: `HTTP/1.1 200`.
 const STATUS_BYTES: usize = 12;
 
-/// How a probe presents itself.
+/// The set of headers that a probe sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeStyle<'a> {
     /// `Host` is the backend's address.
     Direct,
-    /// The probe has the headers that a proxy gives to the request of an anonymous visitor.
+    /// The headers that a proxy adds to an anonymous visitor's request.
     Visitor { scheme: &'a str, host: &'a str },
 }
 
@@ -39,7 +38,7 @@ impl ProbeResponse {
         std::str::from_utf8(self.start.strip_prefix(HTTP)?.last_chunk::<3>()?).ok()?.parse().ok()
     }
 
-    /// Whether it has a status with which frameworks refuse a host name: Django's is 400, and Rails's 403.
+    /// Returns true for statuses with which frameworks reject a host name, like Django's 400 and Rails's 403.
     pub fn may_refuse_host(&self) -> bool {
         matches!(self.status(), Some(400 | 403 | 421))
     }
@@ -66,7 +65,7 @@ impl Prober {
         Self { backend, address, options, last: Mutex::default() }
     }
 
-    /// The styles to try in turn while the backend refuses the host name. There is at least one.
+    /// Returns the styles to try in turn while the backend rejects the host name. Never empty.
     pub fn styles(&self) -> Vec<ProbeStyle<'_>> {
         let origins = self.options.visitor_origins.iter().filter_map(|origin| origin.split_once("://"));
         let mut styles: Vec<_> = origins.map(|(scheme, host)| ProbeStyle::Visitor { scheme, host }).collect();
@@ -124,7 +123,7 @@ impl Prober {
     }
 }
 
-/// Why a probe got no response, in a few words.
+/// Returns a short description of why a probe got no response.
 pub fn failure_text(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::UnexpectedEof => "connection closed without a response".to_owned(),

@@ -1,4 +1,4 @@
-//! Whether a backend is ready, and a hint if it never gets so.
+//! Probes a starting backend until it is ready, and explains why if it never is.
 
 use crate::probes::connections::listeners;
 use crate::probes::prober::{ProbeStyle, Prober, failure_text};
@@ -14,20 +14,18 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Has one clone for each backend that is not ready yet.
+/// Counts the starting backends, each of which holds a clone.
 static STARTING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
-/// Pauses between probes that reach the backend.
+/// Backoff between probes that reach the backend.
 const BACKOFF: Backoff = Backoff::from_ms(10, 250);
-/// Longest wait for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the default check keeps a waking request from a 503, which may be a "starting" page. It is short,
-/// because a program may respond so for good, and that check promises to accept any status.
+/// How long the default check treats a 503 as a "starting" page and holds back the request that woke the key.
+/// It is short, because the check promises to accept any status, and a program may always respond with 503.
 const STARTING_PAGE_WAIT: Duration = Duration::from_secs(5);
-/// How long a backend may respond to visitors' probes only with errors, unless it has a ready timeout.
-/// Its key is down meanwhile, and a deploy goes back to the previous version only once the start has failed.
+/// How long a backend without a ready timeout may answer visitor probes only with errors. Its key is down
+/// meanwhile, and a deploy rolls back only once the start has failed.
 const ERRORS_WAIT: Duration = Duration::from_secs(20);
 
-/// Why a backend did not get ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NeverReady {
     TimedOut,
@@ -39,11 +37,10 @@ enum Readiness {
     Ready,
     StartingPage,
     NotReady,
-    /// The program runs, and fails or refuses every host name. A 403 may only ask for a login.
+    /// The program responds with errors or rejects every host name. A 403 is exempt: it may ask for a login.
     Broken,
 }
 
-/// Waits until the backend is ready.
 pub async fn gets_ready(prober: &Prober, target: ScanTarget) -> Result<(), NeverReady> {
     let limit = prober.options.ready_timeout();
     let began = Instant::now();
@@ -84,8 +81,8 @@ pub async fn gets_ready(prober: &Prober, target: ScanTarget) -> Result<(), Never
     }
 }
 
-/// The pause after a refused connection. The backend does not notice such a probe, and a request may be waiting for it, so the
-/// pause adds only a thousandth to its start. The backends that are `starting` share about a thousand probes a second.
+/// Returns the pause after a refused connection: 0.1 % of the time `waited`, since such probes cost the
+/// backend nothing and a request may be waiting. All `starting` backends share about 1,000 probes a second.
 fn pause_while_closed(waited: Duration, starting: usize) -> Duration {
     (waited / 1000).max(Duration::from_millis(starting as u64)).min(BACKOFF.pause(u32::MAX))
 }
@@ -120,7 +117,8 @@ async fn probe(prober: &Prober, target: ScanTarget, probe_timeout: Duration) -> 
     Ok(if is_ready { Readiness::Ready } else { Readiness::NotReady })
 }
 
-/// The status of a path under the first host name that the backend accepts, or else that of a refusal.
+/// Returns the status of `GET path` under the first host name that the backend accepts, or else a
+/// rejection's.
 async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
     let mut status = None;
     let mut first_refusal = None;
@@ -134,30 +132,30 @@ async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
         if first_refusal.is_none() && style != ProbeStyle::Direct {
             first_refusal = prober.last().map(|last| last.text);
         }
-        // A 403 may be a login under a name that it accepts.
+        // Remember a 403, which may be a login page under an accepted host name.
         is_forbidden |= status == Some(403);
     }
-    // The operator knows the key by its first name.
+    // Report the rejection of the first host name, which is the one that the operator knows.
     if let Some(text) = first_refusal {
         prober.record(text, None);
     }
     Ok(if is_forbidden { Some(403) } else { status })
 }
 
-/// Whether the backend itself accepts connections. `docker-proxy` accepts on behalf of a container, and hangs up within
-/// `hang_up_max` if nothing listens in it.
+/// Returns true if the backend itself accepts connections. `docker-proxy` accepts on behalf of a container,
+/// and hangs up within `hang_up_max` if nothing listens inside.
 async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     if target.pid.is_none() {
         return Ok(true);
     }
     let found = tokio::task::spawn_blocking(move || listeners(target)).await?.unwrap_or_default();
-    // gVisor has its own network stack, so its sockets are in no table.
+    // Fall back to waiting for a hang-up, since gVisor's sockets are not in the kernel's tables.
     Ok(found.iter().any(|ip| !ip.is_loopback())
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
 
-/// What is reported after [`NeverReady::OnlyErrors`].
+/// Builds the observation for [`NeverReady::OnlyErrors`].
 pub fn only_errors(prober: &Prober) -> Observation {
     let seconds = ERRORS_WAIT.as_secs();
     let last = prober.last().map(|last| last.text).unwrap_or_default();
@@ -167,7 +165,7 @@ pub fn only_errors(prober: &Prober) -> Observation {
     ))
 }
 
-/// A clause to append that names the `ready` checks for a program that cannot pass the default one.
+/// Returns a message suffix that suggests other `ready` checks, if the backend uses the default one.
 fn other_checks(options: &RunOptions) -> &'static str {
     match options.ready {
         Some(_) => "",
@@ -177,7 +175,7 @@ fn other_checks(options: &RunOptions) -> &'static str {
     }
 }
 
-/// What is reported of a backend that did not get ready: what it responded, or where it listens instead.
+/// Builds the observation for a readiness timeout, with the last response or where the backend listens.
 pub async fn timed_out(prober: &Prober, target: ScanTarget) -> Observation {
     let address = prober.address;
     let options = &prober.options;
@@ -197,17 +195,17 @@ pub async fn timed_out(prober: &Prober, target: ScanTarget) -> Observation {
     Observation::StartupTimeout(format!("nothing {what} at {address} within {seconds} s{hint}{remedy}"))
 }
 
-/// One line about the backend's last probe of either kind, if it has had one. It blocks.
+/// Describes the backend's last readiness or liveness probe in one line, if there was one. Blocks.
 pub fn describe_last_probe(prober: &Prober) -> Option<String> {
     let last = prober.last()?;
     let hint = last.unreached.map(|target| listener_hint(prober.address, target)).unwrap_or_default();
     Some(format!("{}, {} s ago{hint}", last.text, last.at.elapsed().as_secs()))
 }
 
-/// A clause to append if the backend does not listen where it should. It blocks.
+/// Returns a message suffix if the backend does not listen on the expected address. Blocks.
 fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
     let is_elsewhere = |ip: &IpAddr| match target.pid {
-        // In a namespace of its own, the forwarded port leads to all but this.
+        // In a private namespace, the forwarded port reaches every address except loopback.
         Some(_) => ip.is_loopback(),
         None => !ip.is_unspecified() && *ip != address.ip(),
     };
@@ -219,7 +217,7 @@ fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             format!("; it listens on {} only: use the variable HOST", found.join(" and "))
         }
-        // It listens where it should, or that cannot be seen.
+        // The backend listens on the right address, or the tables are unreadable.
         _ => String::new(),
     }
 }

@@ -1,7 +1,7 @@
-//! Which of a backend's connections show that someone uses it. Pure: sockets and moments go in.
+//! Decides which of a backend's connections count as use. Does no IO.
 //!
-//! The drone's liveness probes do not count. `docker-proxy` hides their source ports, so they are told by time: each probe
-//! accounts for at most one socket that appeared or closed while it lasted.
+//! The drone's liveness probes do not count. `docker-proxy` hides their source ports, so they are matched by
+//! time: each probe accounts for at most one socket that opened or closed during it.
 
 use holdfast_agent::PortActivity;
 use parking_lot::Mutex;
@@ -9,20 +9,19 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a stalled connection counts. A client that has left looks the same as one that still waits.
+/// How long a stalled connection counts as use. A departed client looks the same as a waiting one.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long a scan that found connections is reused. The counters do not show every change.
 const REUSE_MAX: Duration = Duration::from_secs(30);
-/// A connection that was closed this shortly before a scan shows that the backend is in use, in milliseconds.
+/// A connection closed within this time before a scan shows that the backend is in use.
 const JUST_CLOSED_MS: u64 = 2_000;
 /// How much later than the drone the backend may see a probe's connection close.
 const PROBE_LAG: Duration = Duration::from_millis(500);
 /// Precision of the ages in the kernel's tables.
 const AGE_PRECISION: Duration = Duration::from_millis(20);
-/// Probes to remember: more than fit into the minute for which the kernel lists a closed connection.
+/// Probes to remember: enough to cover the minute for which the kernel lists a closed connection.
 const PROBES_MAX: usize = 64;
 
-/// A connection on a backend's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Socket {
     /// The connection is open. The number identifies it from scan to scan.
@@ -32,14 +31,13 @@ pub enum Socket {
     Stalled(u64),
     /// The connection is being opened, or the backend has closed it and the client has not yet.
     Changing,
-    /// The connection was closed this many milliseconds ago.
     Closed { ago_ms: u64 },
 }
 
 /// The connection of a liveness probe.
 #[derive(Debug, Clone, Copy)]
 pub struct Probe {
-    /// Just before the drone connected.
+    /// The time just before the drone connected.
     pub begun: Instant,
     /// When the drone closed its side.
     ended: Option<Instant>,
@@ -48,18 +46,18 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Whether the backend may have seen it open at this moment or later.
+    /// Returns true if the backend may have seen this probe's connection open at `at` or later.
     fn lasted_until(&self, at: Instant) -> bool {
         self.ended.is_none_or(|ended| ended + PROBE_LAG >= at)
     }
 }
 
-/// The number of probes of one backend, and the latest ones, newest first.
+/// One backend's total number of probes and its most recent probes, newest first.
 #[derive(Debug, Default)]
 pub struct ProbeLog(Mutex<(u64, VecDeque<Probe>)>);
 
 impl ProbeLog {
-    /// A probe is about to connect.
+    /// Records a probe that is about to connect.
     pub fn begin(&self) {
         let (count, recent) = &mut *self.0.lock();
         *count += 1;
@@ -67,37 +65,35 @@ impl ProbeLog {
         recent.truncate(PROBES_MAX);
     }
 
-    /// The probe has closed its connection. `is_closed`: so has the backend.
+    /// Records the end of the latest probe. `is_closed` is true if the backend closed its side too.
     pub fn end(&self, is_closed: bool) {
         if let Some(probe) = self.0.lock().1.front_mut() {
             (probe.ended, probe.is_closed) = (Some(Instant::now()), is_closed);
         }
     }
 
-    /// How many probes have begun.
     pub fn count(&self) -> u64 {
         self.0.lock().0
     }
 
-    /// The latest probes, newest first.
     pub fn recent(&self) -> Vec<Probe> {
         self.0.lock().1.iter().copied().collect()
     }
 }
 
-/// Removes the first probe that fits, and returns whether there was one.
+/// Removes the first probe that matches `fits`, and returns true if there was one.
 fn take(probes: &mut Vec<&Probe>, fits: impl Fn(&Probe) -> bool) -> bool {
     probes.iter().position(|probe| fits(probe)).map(|at| probes.remove(at)).is_some()
 }
 
-/// What the scans so far have shown of one backend.
+/// One backend's connection state, carried from scan to scan.
 #[derive(Debug, Default)]
 pub struct Usage {
     /// When the last scan began.
     pub scanned_at: Option<Instant>,
-    /// When each socket of that scan was first seen. `None` for a stalled one that a probe has left.
+    /// When each socket of the last scan was first seen, or `None` for a stalled socket left by a probe.
     first_seen: HashMap<u64, Option<Instant>>,
-    /// What counted.
+    /// The activity that the last scan found.
     seen: PortActivity,
     /// When to scan again even if the counters show no change.
     rescan_at: Option<Instant>,
@@ -111,15 +107,16 @@ impl Usage {
             .then_some(PortActivity { open: self.seen.open, closed_ago_ms: None })
     }
 
-    /// What to assume in place of a scan, although the counters show a change: a backend that a recent scan
-    /// found in use still is. `None` for any other, since its own connections change the counters too.
+    /// Assumes that a backend is still in use if a recent scan found it so, to skip a scan although the
+    /// counters changed. Returns `None` for other backends, whose outgoing connections also change the
+    /// counters.
     pub fn still_in_use(&self, now: Instant) -> Option<PortActivity> {
         let was_in_use = self.seen.open > 0 || self.seen.closed_ago_ms.is_some_and(|ms| ms < JUST_CLOSED_MS);
         let is_recent = self.scanned_at.is_some_and(|at| now < at + REUSE_MAX);
         (was_in_use && is_recent).then_some(PortActivity { closed_ago_ms: Some(0), ..self.seen })
     }
 
-    /// Takes the result of a scan that ran `during` that time.
+    /// Records the `sockets` of a scan that ran in `during`, and returns the activity not caused by `probes`.
     pub fn scanned(&mut self, sockets: &[Socket], during: &Range<Instant>, probes: &[Probe]) -> PortActivity {
         let now = during.end;
         let before = std::mem::take(&mut self.first_seen);
@@ -138,7 +135,8 @@ impl Usage {
                     self.first_seen.insert(id, Some(first));
                     let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
                     open += u64::from(!is_probe);
-                    // It may be a user's that came at the same time. Then it outlasts the probe.
+                    // Rescan soon: the socket may be a user's that arrived at the same time and outlasts the
+                    // probe.
                     is_certain &= !is_probe;
                 }
                 Socket::Stalled(id) => {

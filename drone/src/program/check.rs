@@ -9,10 +9,9 @@ use serde::Serialize;
 use std::io::Write;
 use std::process::ExitCode;
 
-/// Argument that asks for it.
 pub const CHECK_ARGUMENT: &str = "check";
 
-/// A guarantee, and whether a drone that this user starts here can give it.
+/// The result of checking one guarantee, for a drone started by this user on this machine.
 #[derive(Debug, Serialize)]
 struct Finding {
     what: &'static str,
@@ -20,7 +19,6 @@ struct Finding {
     says: String,
 }
 
-/// Prints the findings.
 pub fn check() -> ExitCode {
     let findings = [hidden_files(), containers(), isolation(), reboots(), open_files()];
     let findings = Vec::from_iter(findings.into_iter().chain(firewall()));
@@ -39,7 +37,7 @@ pub(crate) fn probe_isolation() -> std::io::Result<()> {
     let hidden = std::env::temp_dir().join(format!("holdfast-check-{}", std::process::id()));
     let shown = hidden.join("shown");
     let tried = std::fs::create_dir_all(&shown).and_then(|()| probe(&hidden, &shown));
-    // It is empty. Left behind, it does no harm.
+    // Ignore errors: a leftover empty directory is harmless.
     let _ = std::fs::remove_dir_all(&hidden);
     tried
 }
@@ -49,7 +47,7 @@ fn isolation() -> Finding {
     finding("isolation", problem, "--isolate-backends works on this machine")
 }
 
-/// `None` unless it is known to block backends. Whoever cannot test it cannot isolate backends either.
+/// Returns a finding only if a firewall is known to block backends. The isolation finding covers errors.
 fn firewall() -> Option<Finding> {
     Some(Finding { what: "firewall", is_good: false, says: check_firewall().ok()?? })
 }

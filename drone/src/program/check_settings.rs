@@ -1,7 +1,8 @@
-//! `holdfast-drone --check-settings`: would a drone with these settings start and keep the backends?
+//! `holdfast-drone --check-settings`: checks that a drone with these settings would start and keep its
+//! backends.
 //!
-//! It runs beside the drone that it is to replace. So it takes no lock, changes nothing in the data directory, and sends no
-//! handshake to a controller.
+//! The check runs beside the drone that is to be replaced, so it takes no lock, changes nothing in the data
+//! directory, and sends no handshake to a controller.
 
 use crate::config::{Config, RuntimeKind};
 use crate::disk::data_dir::{ASIDE, read_cluster_id};
@@ -35,7 +36,7 @@ use std::process::ExitCode;
 
 /// The first argument that selects the check. It is not in [`Config`], so no variable or file can set it.
 pub const CHECK_SETTINGS_ARGUMENT: &str = "--check-settings";
-/// What to do about a change that running backends do not survive.
+/// The advice for a change that running backends would not survive.
 const DRAIN_FIRST: &str = "undo the change, or drain the drone first";
 
 /// Checks `flags`, the environment and the settings file, and prints each problem. systemd's `MAINPID` names the running drone, whose
@@ -51,7 +52,7 @@ pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> 
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => {
             let problems = runtime.block_on(problems(config, store_variables, pid));
-            // A thread that waits for a name server is not waited for.
+            // Do not wait for threads that are stuck in a DNS lookup.
             runtime.shutdown_background();
             problems
         }
@@ -80,7 +81,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         None
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
-    // A drone ends all its backends when it meets another cluster.
+    // The cluster id matters only with backends, which a drone kills when it reaches another cluster.
     let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
@@ -90,7 +91,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         FilesSettings::read(config, &Members::new(&config.controllers), store_variables, &data_dir).map(drop),
         check_mount_base(config, &data_dir, last.as_ref()),
         check_metrics(config, last.as_ref()),
-        // A controller refuses the drone's handshake otherwise.
+        // A controller would reject a handshake with invalid labels.
         check_labels("labels", &config.labels.iter().cloned().collect()).map_err(|e| e.to_string()),
         check_controllers(config, &name, cluster_id.as_deref()).await,
     ];
@@ -118,7 +119,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
     problems
 }
 
-/// One entry for each backend whose end is not acknowledged, with its record if that is readable.
+/// Returns an entry for each backend whose end is unacknowledged: its record, or `None` if undecodable.
 fn journals(data_dir: &Path) -> Vec<Option<Record>> {
     let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
     entries
@@ -130,7 +131,7 @@ fn journals(data_dir: &Path) -> Vec<Option<Record>> {
         .collect()
 }
 
-/// The changes after which the next drone could not renew the keys of `backends`, or not look after them.
+/// Describes the changed settings that would keep the next drone from renewing or supervising `backends`.
 fn harmful_changes(
     last: &LastSettings,
     next: &LastSettings,
@@ -147,7 +148,7 @@ fn harmful_changes(
         ]
     };
     let changed = values(last).into_iter().zip(values(next)).filter(|(before, after)| before != after);
-    // The new value is not shown: a store's URL that was not checked yet may hold a password.
+    // Omit the new value, since an unvalidated store URL may contain a password.
     changed
         .map(|((flag, was), _)| {
             format!("--{flag} was {was:?}, and the running backends depend on it: {DRAIN_FIRST}")
@@ -160,7 +161,7 @@ fn check_data_dir(data_dir: &Path, last: Option<&LastSettings>) -> Result<(), St
     if let Some(was) = was.filter(|was| was != data_dir && !journals(was).is_empty()) {
         return Err(format!("--data-dir was {was:?}, and the running backends depend on it: {DRAIN_FIRST}"));
     }
-    // A drone starts on a disk that has become read-only, but it must be able to create what is missing.
+    // An existing data directory may be read-only, but a missing one must be creatable.
     if data_dir.join("backends").is_dir() {
         return Ok(());
     }
@@ -195,7 +196,8 @@ async fn check_isolate_backends(config: &Config, data_id: &str) -> Result<(), St
 
 fn check_mount_base(config: &Config, data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {
     examine_mount_base(&mut config.clone(), data_dir, MOUNT_BASE_WAIT)?;
-    // A process drone starts without its base. That must not hide a typo, but an outage of the storage must not block a reload.
+    // Require only a newly set base to be reachable. That catches typos, while a storage outage does not
+    // block a reload.
     let is_new = |base: &&Path| last.is_none_or(|last| last.mount_base.as_deref() != Some(*base));
     let Some(base) = config.mount_base.as_deref().filter(is_new) else { return Ok(()) };
     mount_base::examine(base, MOUNT_BASE_WAIT)
@@ -217,8 +219,8 @@ fn check_metrics(config: &Config, last: Option<&LastSettings>) -> Result<(), Str
     }
 }
 
-/// At least one controller must accept the drone. An outage fails the check too: it cannot be told from wrong URLs, and the running
-/// drone knows members and addresses that the next one would have to learn again.
+/// Checks that at least one controller accepts the drone. An outage also fails the check: it looks like wrong
+/// URLs, and the next drone would have to rediscover the members that the running drone knows.
 async fn check_controllers(config: &Config, name: &str, cluster_id: Option<&str>) -> Result<(), String> {
     let urls = config.access.authorise(config.controllers.clone()).map_err(|e| e.to_string())?;
     let tls = config.access.tls().map_err(|e| e.to_string())?;

@@ -32,7 +32,7 @@ pub fn apply(config: &mut Config, last: Option<&LastSettings>) -> Vec<&'static s
     fill_in(config, keeps_old, Uid::effective().is_root().then_some(user))
 }
 
-/// `default_user` is `None` unless the drone is root.
+/// Implements [`apply`]. `default_user` is `None` unless the drone runs as root.
 fn fill_in(config: &mut Config, keeps_old: bool, default_user: Option<&str>) -> Vec<&'static str> {
     let mut choices = Vec::new();
     if keeps_old && config.isolate_backends.is_none() {

@@ -1,8 +1,8 @@
-//! The running drone's settings, as far as a reload must compare them with the next drone's.
+//! The running drone's settings that a reload compares with the next drone's.
 //!
-//! The drone notes them in `DIR/settings`, because its settings file may have been edited since. If the new settings name
-//! another `--data-dir`, or the disk was full, there is no note. The settings are then read from the drone's command line and
-//! environment in `/proc`.
+//! The drone writes them to `DIR/settings`, because its settings file may be edited later. If that file is
+//! missing (another `--data-dir`, or a full disk), they are read from the drone's command line and
+//! environment.
 
 use crate::config::{Config, RuntimeKind};
 use crate::disk::small_files;
@@ -15,15 +15,13 @@ use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Name of the note in the data directory.
 const FILE: &str = "settings";
-/// Largest note, in bytes.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// A field is added with `#[serde(default)]`. None may hold a secret.
+/// The contents of `DIR/settings`. New fields need `#[serde(default)]`, and none may hold a secret.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastSettings {
-    /// Tells the running drone's note from one that an earlier drone has left.
+    /// Distinguishes the running drone's file from a stale one.
     pid: u32,
     pub name: Option<String>,
     pub cluster: String,
@@ -39,7 +37,6 @@ pub struct LastSettings {
 }
 
 impl LastSettings {
-    /// The settings of this process.
     pub fn of(config: &Config) -> Self {
         Self {
             pid: std::process::id(),
@@ -54,12 +51,12 @@ impl LastSettings {
         }
     }
 
-    /// Writes the note durably, because the next drone's defaults depend on it.
+    /// Writes the settings durably, because the next drone's defaults depend on them.
     pub fn note(&self) -> io::Result<()> {
         small_files::replace(&self.data_dir, FILE, &serde_json::to_vec(self)?)
     }
 
-    /// The settings of the drone with this `pid`, or without one, of the last drone on `data_dir`.
+    /// Returns the settings of the drone with `pid`, or of the last drone on `data_dir` if `pid` is `None`.
     pub fn find(data_dir: &Path, pid: Option<i32>) -> Option<Self> {
         let noted = match small_files::read(&data_dir.join(FILE), FILE_BYTES_MAX) {
             Ok(Content::Bytes(bytes)) => serde_json::from_slice::<Self>(&bytes).ok(),
@@ -83,7 +80,6 @@ impl LastSettings {
     }
 }
 
-/// The program and the arguments of a process.
 pub fn command_line(pid: i32) -> Option<Vec<OsString>> {
     strings(pid, "cmdline")
 }

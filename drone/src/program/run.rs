@@ -1,4 +1,4 @@
-//! A drone from its configuration to its end.
+//! Starts a drone from its configuration and runs it until it exits.
 
 use crate::channels::event::Event;
 use crate::config::{Config, RuntimeKind};
@@ -45,27 +45,24 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-/// Longest time to close the session with the controllers.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
-/// Longest wait for `--mount-base` at the start.
+/// How long startup waits for `--mount-base` to respond.
 pub const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
-/// The same while backends wait to be adopted: the shortest lease leaves 3 s for a restart.
+/// The shorter wait while backends await adoption, since the shortest lease leaves 3 s for a restart.
 const MOUNT_BASE_WAIT_ADOPTING: Duration = Duration::from_secs(1);
-/// Something failed while it ran.
 const EXIT_FAILED: u8 = 1;
-/// What `--shared-user` gives up.
+/// Describes the protection that `--shared-user` gives up.
 pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's files and those of other backends, and \
  signal guards, so that a faulty one can kill all others; and if drone and guard are both killed, a process that has \
  changed its environment is not found and keeps running past the key's expiry";
-/// What `--engine-kills` gives up.
+/// Describes the protection that `--engine-kills` gives up.
 pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline, and its key goes to another backend, \
      while the engine is unresponsive";
-/// Digits of the data id that make the name of a drone without one.
+/// The number of data id digits in a generated drone name.
 const NAME_DIGITS: usize = 12;
-/// Wrong use.
 pub const EXIT_USAGE: u8 = 2;
 
-/// Runs a drone until a signal ends it, or it fails. `clock` is that of this process.
+/// Runs a drone until it is stopped by a signal or fails.
 pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
     try_run(config, store_variables, clock).unwrap_or_else(|problem| {
         holdfast_logging::line(&format!("holdfast-drone: {problem}"));
@@ -73,9 +70,9 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
     })
 }
 
-/// The error says which setting cannot be used.
+/// Like [`run`], but returns an unusable setting as an error message.
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
-    // Only at the first start: later the drone must adopt its backends even if the disk is full or read-only.
+    // Check only at the first start. Later the drone must adopt backends even on a full or read-only disk.
     if !config.data_dir.join("backends").exists() {
         check_directory(&config.data_dir, &[DirectoryUse::Drone])
             .map_err(|error| format!("--data-dir is not usable: {error}"))?;
@@ -86,9 +83,9 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     for choice in &open_choices {
         warn!("{choice}");
     }
-    // Whether it is to be hidden from backends, and whether that is possible.
+    // Decide whether the data directory must be hidden from backends, and whether that is possible.
     let (hides_data_dir, can_hide) = match config.runtime {
-        // A container sees nothing of it.
+        // A container cannot see the data directory anyway.
         RuntimeKind::Docker => (false, false),
         RuntimeKind::Process => match probe(data_dir.path(), data_dir.backends().path()) {
             Ok(()) => (true, true),
@@ -98,7 +95,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
                 );
                 (false, false)
             }
-            // They would end if this drone did not look after them.
+            // Start anyway, since the running backends would die without renewals.
             Err(e) if data_dir.backends().has_unfinished().unwrap_or(true) => {
                 warn!(
                     "backends cannot have mounts of their own ({e}): those of earlier drones run on, new ones are not started"
@@ -153,12 +150,12 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         prune_after: config.prune_after_ms.map(Duration::from_millis),
         isolate: config.isolate_containers,
         isolation: None,
-        // The engine would look a name up in the image, which the request chooses.
+        // Pass numeric ids, since the engine would resolve a name in the image, which the request chooses.
         backend_user: backend_user.map(|user| user.numbers()),
     });
     GuardProgram::find();
     take_precedence(&config);
-    // What a killed guard leaves comes to us, and can be reaped: it is gone only then.
+    // Become a subreaper, so that the drone can reap a killed guard's processes and know that they are gone.
     if let Err(e) = nix::sys::prctl::set_child_subreaper(true) {
         warn!("cannot become a child subreaper: {e}");
     }
@@ -189,7 +186,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
             return Ok(ExitCode::from(EXIT_FAILED));
         }
     };
-    // Backends that wait to be adopted must not wait for this write.
+    // Write the settings in the background, so that a slow disk does not delay adoptions.
     runtime.spawn_blocking(move || {
         if let Err(e) = settings.note() {
             info!("cannot note the settings for the check before a reload: {e}");
@@ -205,9 +202,9 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
         docker,
         (members, files),
     ));
-    // Threads that wait for the disk or for a name server are not waited for.
+    // Do not wait for threads that are stuck on the disk or in a DNS lookup.
     runtime.shutdown_background();
-    // They may still end a backend. So the kernel releases the lock, once this process is gone.
+    // Keep the directory locked until the process exits, since leftover threads may still kill a backend.
     std::mem::forget(data_dir);
     match ran {
         Ok(()) => Ok(ExitCode::SUCCESS),
@@ -219,7 +216,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     }
 }
 
-/// Why a drone without `--shared-user` does not start after this error of the probe.
+/// Formats the startup error for a failed mount namespace probe without `--shared-user`.
 pub fn isolation_refusal(error: &io::Error) -> String {
     format!(
         "backends cannot have their own mount namespaces ({error}): run the drone as root with CAP_SYS_ADMIN, or accept with \
@@ -242,7 +239,7 @@ pub fn check_container_kills(config: &Config) -> Result<(), String> {
 pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String> {
     let user = config.backend_user.as_deref().map(Credentials::find).transpose();
     let user = user.map_err(|e| format!("--backend-user: {e}"))?;
-    // The engine changes the user of a container.
+    // Only processes need the capabilities, since the engine sets a container's user.
     let changes_user = user.is_some() && config.runtime == RuntimeKind::Process;
     if changes_user && !processes::may_change_user().unwrap_or(false) {
         return Err("--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, \
@@ -252,12 +249,12 @@ pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String>
     Ok(user)
 }
 
-/// The name of `--name`, or else one that stays the same as long as backends can be adopted.
+/// Returns `--name` if given, or else a name derived from `data_id`, which is stable across adoptions.
 pub fn drone_name(given: Option<&str>, data_id: &str) -> String {
     given.map_or_else(|| format!("dr-{}", data_id.get(..NAME_DIGITS).unwrap_or(data_id)), str::to_owned)
 }
 
-/// Prepares what keeps backends from starving the drone and the guards, and logs what is missing.
+/// Keeps backends from starving the drone and guards of memory or CPU, and logs any missing protection.
 fn take_precedence(config: &Config) {
     if !precedence::stay_in_memory() {
         info!(
@@ -289,7 +286,7 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
         Err(e) if config.runtime == RuntimeKind::Docker => {
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
-        // An outage of that storage must not keep a drone of processes from starting.
+        // A storage outage must not keep a process drone from starting.
         Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.starts_with(&base) {
@@ -306,11 +303,11 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
     if let Err(e) = &id {
         warn!("cannot tell whether other drones share --mount-base {}: {e}", base.display());
     }
-    // With one label too many the controllers would refuse this drone.
+    // Skip the label if there is no room, since the controllers refuse a drone with too many.
     if config.labels.len() < LABELS_MAX {
         config.labels.push((MOUNT_BASE_LABEL.to_owned(), mount_base::label(id)));
     }
-    // For processes the links are resolved at each start, because the base may appear or move later.
+    // For processes, resolve symlinks at each start instead, because the base may appear or move later.
     config.mount_base = Some(if config.runtime == RuntimeKind::Process { given } else { base });
     Ok(())
 }
@@ -327,7 +324,7 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // A spawn is sent again only to the data id that it was made for.
+    // Scan for earlier guards only if the data id was kept, since spawns are never resent to a new one.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -342,7 +339,7 @@ async fn run_on(
     let test_port = test_port::start(config.ip, for_new_backends.clone());
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let mut labels: Labels = config.labels.into_iter().collect();
-    // With one label too many the controllers would refuse this drone.
+    // Skip the label if there is no room, since the controllers refuse a drone with too many.
     if labels.len() < LABELS_MAX {
         let kind = if docker.is_some() { BackendKind::Container } else { BackendKind::Process };
         labels.insert(RUNTIME_LABEL.to_owned(), kind.as_str().to_owned());
@@ -385,7 +382,7 @@ async fn run_on(
             let docker = DockerConfig { isolation: for_new_backends, ..docker };
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
             holdfast_logging::notify_started("waiting for the container engine");
-            // No controller is connected to before it is done, so no backend is taken on.
+            // The session starts only after the engine is ready, so no backend is accepted meanwhile.
             Arc::new(DockerRuntime::start(clock, data_dir.backends(), owner, docker).await?)
         }
     };
@@ -433,7 +430,7 @@ async fn run_on(
     holdfast_logging::notify_started("running");
     let result = tokio::select! {
         result = event_loop.run(waiting, checks) => result,
-        // It ends only at the drone's end, or by a panic. The next drone adopts the backends.
+        // The session task ends early only by a panic. Exit, so that the next drone adopts the backends.
         ended = &mut session => {
             return Err(format!("the session with the controllers has failed: {ended:?}").into());
         }
@@ -452,7 +449,7 @@ async fn run_on(
     Ok(result.map(drop)?)
 }
 
-/// Passes on SIGTERM, SIGINT and SIGHUP.
+/// Forwards SIGTERM, SIGINT and SIGHUP to the event loop.
 fn pass_on_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

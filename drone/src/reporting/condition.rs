@@ -1,7 +1,8 @@
-//! The drone's checks of its own machine. The controllers prefer other drones while one of them fails.
+//! The drone's health checks of its machine. The controllers prefer other drones while a check fails.
 //!
-//! Each check runs in a task of its own, one attempt at a time, so one that hangs delays no other and holds one thread at most.
-//! Every change of the result is an entry in the controllers' log, so the texts contain nothing that varies by itself.
+//! Each check runs in its own task, one attempt at a time, so a hung check delays no other and holds one
+//! thread at most. Each change of a result costs a Raft log entry, so messages must not contain varying
+//! details.
 
 use crate::isolation::Isolation;
 use crate::random_id::random_id;
@@ -25,18 +26,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// Time between two attempts of a check.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Shortest such time, while starts keep failing.
+/// Minimum interval between attempts of a check, when failed starts trigger them early.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// An attempt that takes longer has failed.
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
-/// Equal results in a row that replace a reported problem.
+/// The number of consecutive equal results needed to clear or replace a reported problem.
 const RESULTS_TO_REPLACE: u32 = 3;
-/// What is written to test a directory: about as much as the start of a backend needs.
+/// The size of the test write: about as much as a backend's start needs.
 const WRITTEN_BYTES: usize = 16 * 1024;
 
-/// A check's reported state. A failure counts at once; a recovery or another failure only if it lasts.
+/// A check's debounced result. A failure is reported at once, and later changes only if they persist.
 #[derive(Debug, Default)]
 struct Damped {
     reported: Option<String>,
@@ -58,13 +57,13 @@ impl Damped {
 #[derive(Debug, Clone)]
 pub struct Checks {
     condition: watch::Sender<DroneCondition>,
-    /// By what a failure means, such as "cannot write in --data-dir".
+    /// The result of each check, by its failure message, such as "cannot write in --data-dir".
     results: Arc<Mutex<BTreeMap<&'static str, Damped>>>,
     asked: watch::Sender<()>,
 }
 
 impl Checks {
-    /// `condition` has what does not change while the drone runs.
+    /// Starts the checks. `condition` holds the facts that stay constant while the drone runs.
     pub fn start(
         condition: DroneCondition,
         memory: MemoryPool,
@@ -76,7 +75,7 @@ impl Checks {
     ) -> Self {
         let (condition, asked) = (watch::Sender::new(condition), watch::Sender::new(()));
         let checks = Self { condition, results: Arc::default(), asked };
-        // No `mount` leads to such a name, and drones that share a directory have different ones.
+        // No `mount` can map to this name, and the random part separates drones that share the directory.
         let name = format!("@.holdfast-check-{}", random_id());
         let dirs =
             [("cannot write in --data-dir", Some(data_dir)), ("cannot write in --mount-base", mount_base)];
@@ -105,17 +104,16 @@ impl Checks {
         checks
     }
 
-    /// Always the latest results.
     pub fn condition(&self) -> watch::Receiver<DroneCondition> {
         self.condition.subscribe()
     }
 
-    /// For the part of the condition that is not checked here.
+    /// Returns a sender for the parts of the condition that other modules maintain.
     pub fn publisher(&self) -> watch::Sender<DroneCondition> {
         self.condition.clone()
     }
 
-    /// Repeats the checks without waiting for their interval, because a start has failed.
+    /// Reruns the checks early. Called after a backend has failed to start.
     pub fn hurry(&self) {
         self.asked.send_replace(());
     }
@@ -156,7 +154,7 @@ impl Checks {
         self.condition.send_modify(|condition| condition.problem = problem);
     }
 
-    /// Other drones keep their isolated backends from these addresses.
+    /// Publishes this machine's public addresses, which other drones block for their isolated backends.
     async fn watch_addresses(self) {
         loop {
             sleep(INTERVAL).await;
@@ -188,9 +186,9 @@ impl Checks {
     }
 }
 
-/// Writes and syncs a file. Follows no link that a backend may have planted, and leaves nothing if it hangs.
+/// Writes and syncs a test file. Follows no symlink, and unlinks the file first in case the write hangs.
 fn try_writing(path: &Path) -> io::Result<()> {
-    // An earlier attempt may have failed to remove it.
+    // Remove any file that an earlier attempt left behind.
     let _ = fs::remove_file(path);
     let mut file = File::create_new(path)?;
     fs::remove_file(path)?;

@@ -1,4 +1,4 @@
-//! What a drone shows to Prometheus.
+//! The drone's Prometheus metrics.
 
 use crate::channels::event::Event;
 use crate::files::FilesKeeper;
@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
-/// Serves `/metrics` and `/ready`. If that fails the drone runs without: its backends are worth more.
+/// Serves `/metrics` and `/ready`. A failure to bind is only logged, so that backends keep running.
 pub async fn serve(
     address: SocketAddr,
     events: mpsc::Sender<Event>,
@@ -32,7 +32,7 @@ pub async fn serve(
     }
 }
 
-/// Asks the event loop. If it has ended, so has the drone.
+/// Collects the metrics from the event loop. Reports not ready if the loop has exited.
 async fn report(
     events: mpsc::Sender<Event>,
     condition: watch::Receiver<DroneCondition>,

@@ -1,4 +1,4 @@
-//! What the drone reports about itself, to the controllers and to Prometheus.
+//! The drone's health reports to the controllers, and its Prometheus metrics.
 
 pub mod condition;
 pub mod metrics;

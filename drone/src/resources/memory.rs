@@ -1,13 +1,13 @@
-//! How much memory there is for backends, and whether it is running out.
+//! Measures the memory available to backends, and detects a shortage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Memory is short below this share of available memory, in percent, and until twice as much is available.
+/// Memory counts as short below this percentage of available memory, until twice as much is available.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Stalls count only below this share: a backend that thrashes at its own limit stalls an idle machine too.
+/// Stalls count only below this available percentage, since a backend at its own limit also causes them.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
-/// Memory is short once all tasks have stalled on it for this share of the last minute, until that halves.
+/// Memory counts as short once all tasks stalled for this percentage of the last minute, until that halves.
 const STALLED_PERCENT_MAX: f64 = 40.0;
 
 /// The memory that backends share: the machine's, within the limits of some cgroups.
@@ -18,12 +18,12 @@ pub struct MemoryPool {
 }
 
 impl MemoryPool {
-    /// The size in bytes, if it can be read.
+    /// Returns the pool's size in bytes, if it can be read.
     pub fn bytes(&self) -> Option<u64> {
         self.cgroups.iter().filter_map(|dir| cgroup_limit(dir)).chain(machine_bytes()).min()
     }
 
-    /// Measures whether it is running out. What cannot be read counts as plenty.
+    /// Returns true if memory is running out. Unreadable figures count as plenty.
     pub fn is_short(&self, was_short: bool) -> bool {
         let machine = read("/proc/meminfo");
         let of_machine = figure(&machine, "MemAvailable:").zip(figure(&machine, "MemTotal:"));
@@ -40,21 +40,20 @@ fn is_short(available_percent: u64, stalled_percent: Option<f64>, was_short: boo
         < u64::from(margin) * if stalls { STALLS_COUNT_BELOW_PERCENT } else { AVAILABLE_PERCENT_MIN }
 }
 
-/// The machine's memory in bytes, if it can be read.
 pub fn machine_bytes() -> Option<u64> {
     figure(&read("/proc/meminfo"), "MemTotal:")?.checked_mul(1024)
 }
 
-/// The memory limit of a cgroup of either version, in bytes. Without one, version 1 shows a huge number.
+/// Returns a v1 or v2 cgroup's memory limit in bytes. An unlimited v1 cgroup reports a huge number.
 pub fn cgroup_limit(dir: &Path) -> Option<u64> {
     number(dir, ["memory.max", "memory.limit_in_bytes"])
 }
 
-/// What a cgroup can still use if it drops its page cache, and its limit, in bytes.
+/// Returns a cgroup's available memory, counting its page cache as free, and its limit, in bytes.
 fn cgroup_available(dir: &Path) -> Option<(u64, u64)> {
     let (limit, used) = (cgroup_limit(dir)?, number(dir, ["memory.current", "memory.usage_in_bytes"])?);
     let stat = read(dir.join("memory.stat"));
-    // Version 1 counts a cgroup's children only under the first name.
+    // cgroup v1 includes child cgroups only in the `total_` figures.
     let total = |name: &str| figure(&stat, &format!("total_{name}")).or_else(|| figure(&stat, name));
     let cache = total("active_file")?.saturating_add(total("inactive_file")?);
     Some((limit.saturating_sub(used.saturating_sub(cache)), limit))
@@ -73,7 +72,7 @@ fn number(dir: &Path, files: [&str; 2]) -> Option<u64> {
     files.into_iter().find_map(|file| read(dir.join(file)).trim().parse().ok())
 }
 
-/// The number on the line that begins with this word.
+/// Parses the number on the line of `text` that begins with `name`.
 fn figure(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
     rest.split_ascii_whitespace().next()?.parse().ok()

@@ -1,4 +1,4 @@
-//! Ports for backends.
+//! Allocates ports for backends.
 
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::RoutedPorts;
@@ -11,35 +11,34 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixDatagram;
 use std::time::{Duration, Instant};
 
-/// Ports to choose from. Between the choice and the moment at which the backend listens no process has the port, so it must
-/// not be one that the kernel gives to outgoing connections meanwhile (32768 to 60999 by default) or that other software
-/// likes to take (Kubernetes' node ports begin at 30000).
+/// The ports to choose from. A chosen port is unbound until its backend listens, so the range avoids the
+/// kernel's ephemeral ports (32768 to 60999 by default) and Kubernetes' node ports (from 30000).
 const PREFERRED: Range<u16> = 20_000..30_000;
-/// Attempts at a preferred port before a recently used one will do, and again before the kernel picks one.
+/// Attempts per phase: first at ports past their cooldown, then at any free port. Then the kernel picks.
 const PREFERRED_ATTEMPTS_MAX: u32 = 100;
-/// How often the kernel is asked before giving up: it may offer one that a backend has not bound yet.
+/// Attempts at a kernel-chosen port. The kernel may offer a port that a backend has not bound yet.
 const ATTEMPTS_MAX: u32 = 100;
-/// How long controllers may take to hear of a backend's end, and their last answer to reach a proxy.
+/// Allowance for a backend's end to reach the controllers, and their last response to reach a proxy.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 /// Held while a port is tested, and while a child is started. Between fork and exec the child would inherit
 /// the test's socket, and keep the port busy when its backend tries to listen.
 static TRIAL: Mutex<()> = Mutex::new(());
 
-/// Does what starts a child while no port is being tried.
+/// Runs `start`, which spawns a child process, while no port is being tested.
 pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
     let _no_trial = TRIAL.lock();
     start()
 }
 
-/// Reserves a port against other drones in this network namespace until its backend listens, by a socket that
-/// is named after the port and vanishes with the drone. Fails with `AddrInUse` if another has it.
+/// Reserves `port` against other drones in this network namespace, with an abstract socket that vanishes with
+/// the drone. Fails with `AddrInUse` if another drone has reserved it.
 fn claim(port: u16) -> io::Result<UnixDatagram> {
     let name = std::os::unix::net::SocketAddr::from_abstract_name(format!("holdfast-drone/port/{port}"))?;
     UnixDatagram::bind_addr(&name)
 }
 
-/// The address to listen on to be reached at `ip`: the wildcard if this machine lacks `ip` (NAT).
+/// Returns the address to listen on to be reached at `ip`: the wildcard if this machine lacks `ip` (NAT).
 pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
     match TcpListener::bind((ip, 0)) {
         Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => wildcard_like(ip),
@@ -54,26 +53,25 @@ pub(crate) fn wildcard_like(ip: IpAddr) -> IpAddr {
     }
 }
 
-/// Whose a port is.
 #[derive(Debug)]
 enum Owner {
     /// A backend that has not ended.
     Backend { _claim: Option<UnixDatagram> },
-    /// A backend that ended then, and how long the ttl of its own makes its port rest.
+    /// A backend that ended at this time, and the cooldown that its own ttl requires.
     Ended(Instant, Duration),
 }
 
-/// Ports of backends.
+/// The allocator of backends' ports.
 ///
-/// A proxy that cannot reach the controllers uses a route for as long as a lease lasts. So an ended backend's
-/// port is not reused for that long, unless ports are running out: the next backend would get its requests.
-/// The controllers name the ports of earlier drones at this address.
+/// A proxy that cannot reach the controllers uses a stale route for the length of a lease. An ended backend's
+/// port has a cooldown of that length, so that the next backend does not get its requests, unless ports are
+/// running out. The controllers report the ports of earlier drones at this address.
 #[derive(Debug)]
 pub struct Ports {
     ip: IpAddr,
     preferred: Range<u16>,
     owners: HashMap<u16, Owner>,
-    /// How long other ports are preferred to one whose backend has ended.
+    /// The default cooldown of an ended backend's port.
     reuse_after: Duration,
 }
 
@@ -85,12 +83,12 @@ impl Ports {
         ports
     }
 
-    /// The leases of the cluster, which say how long proxies use a route.
+    /// Sets the default cooldown from the cluster's lease, which is how long proxies use a route.
     pub fn set_lease(&mut self, lease: &LeaseConfig) {
         self.reuse_after = Duration::from_millis(lease.expiry_ms) + REPORT_TIME;
     }
 
-    /// Whether no backend has the port, or had it within that time.
+    /// Returns true if `port` has no backend and its cooldown has passed. A zero `within` ignores cooldowns.
     fn is_unused(&self, port: u16, within: Duration) -> bool {
         match self.owners.get(&port) {
             None => true,
@@ -99,7 +97,7 @@ impl Ports {
         }
     }
 
-    /// An address with a port that is free now and given to no other backend.
+    /// Allocates a free port, and returns the backend's address.
     pub fn take(&mut self) -> io::Result<SocketAddr> {
         for attempt in 0..2 * PREFERRED_ATTEMPTS_MAX {
             let within = if attempt < PREFERRED_ATTEMPTS_MAX { self.reuse_after } else { Duration::ZERO };
@@ -124,11 +122,11 @@ impl Ports {
         Err(io::Error::new(io::ErrorKind::AddrInUse, "no free port found"))
     }
 
-    /// Whether one could listen on the port, and on which if it is 0.
+    /// Test-binds `port`, or any port if it is 0, and returns the port that was bound.
     fn try_bind(&self, port: u16) -> io::Result<u16> {
         between_trials(|| {
             let bound = match TcpListener::bind((self.ip, port)) {
-                // The address may be one that the machine is reached by but does not have (NAT).
+                // Behind NAT the machine does not have its own address, so test the wildcard.
                 Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => {
                     TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
                 }
@@ -138,26 +136,26 @@ impl Ports {
         })
     }
 
-    /// A backend of an earlier drone has this address.
+    /// Marks the port of an inherited backend as in use.
     pub fn keep(&mut self, address: SocketAddr) {
-        // A drone that is still exiting may hold the claim, but the listening backend keeps others away too.
+        // Ignore a failed claim: an exiting drone may still hold it, and the backend is listening anyway.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
 
-    /// The backend has ended. `own`: its key's own timeline, if it had one.
+    /// Releases an ended backend's port and starts its cooldown. `own` is its key's own lease, if any.
     pub fn release(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         self.owners.remove(&address.port());
         self.rest(address, own);
     }
 
-    /// An earlier backend had this address. A backend that has it now keeps it, and a longer rest stands.
+    /// Delays the reuse of a former backend's port. Never evicts an owner or shortens a cooldown.
     pub(crate) fn rest(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
         self.rest_for(address.port(), rest);
     }
 
-    /// Proxies may route to these ports for backends that this drone has never had, or has forgotten.
+    /// Starts the cooldown of ports that proxies may still route to, for backends unknown to this drone.
     pub(crate) fn rest_routed(&mut self, RoutedPorts { ports, routed_ms }: RoutedPorts) {
         let rest = Duration::from_millis(routed_ms).saturating_add(REPORT_TIME);
         ports.into_iter().for_each(|port| self.rest_for(port, rest));

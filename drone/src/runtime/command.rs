@@ -1,4 +1,4 @@
-//! What a runtime gets and gives for a command that runs in a backend.
+//! The types through which a runtime runs an exec command in a backend.
 
 use futures::future::BoxFuture;
 use holdfast_api::exec::TerminalSize;
@@ -7,7 +7,6 @@ use std::pin::Pin;
 use tokio::io::AsyncWrite;
 use tokio::sync::{mpsc, watch};
 
-/// Most bytes in one [`OutputPiece`].
 pub(crate) const PIECE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
@@ -17,21 +16,21 @@ pub enum OutputPiece {
 }
 
 pub struct CommandStreams {
-    /// The command waits while this is full.
+    /// The command's output. A full channel blocks the command.
     pub output: mpsc::Sender<OutputPiece>,
-    /// Of its terminal, if it has one.
+    /// The size of the command's terminal, if it has one.
     pub sizes: watch::Receiver<TerminalSize>,
 }
 
 pub struct RunningCommand {
-    /// Only a shutdown ends the input. The command does not notice if this is dropped.
+    /// The command's standard input. Only a shutdown closes it; dropping it has no effect on the command.
     pub input: Pin<Box<dyn AsyncWrite + Send>>,
-    /// Serves the streams until the command has exited, and returns its code. If it is dropped before, the
-    /// command and its children are ended, except for those under `nohup`.
+    /// Pumps the streams until the command exits, and returns its exit code. Dropping it early kills the
+    /// command and its children, except those under `nohup`.
     pub exit: BoxFuture<'static, io::Result<i32>>,
     /// Checks, when first polled, whether the command has exited. `exit` may still be serving its output.
     pub has_exited: BoxFuture<'static, bool>,
-    /// Ends the command and all its children. `exit` completes once they are gone.
+    /// Kills the command and all its children. `exit` completes once they are gone.
     pub kill: Box<dyn FnOnce() + Send + Sync>,
 }
 

@@ -18,18 +18,18 @@ use tokio::net::unix::pipe;
 
 struct Orders {
     stream: UnixStream,
-    /// The guard owes the response to [`CommandOrder::Kill`].
+    /// Set while the guard's response to [`CommandOrder::Kill`] is outstanding.
     is_killing: AtomicBool,
 }
 
 impl Orders {
-    /// The socket has room for all orders, so this fails only if the guard is gone.
+    /// Sends an order. The socket has room for all orders, so this fails only if the guard is gone.
     fn send(&self, order: &CommandOrder) {
         let _ = line(order).and_then(|line| (&self.stream).write_all(&line));
     }
 }
 
-/// Dropping it interrupts the command, unless that has exited.
+/// A connection to a command's guard. Dropping it interrupts the command if it is still running.
 pub(super) struct CommandLink {
     reports: Lines<BufReader<tokio::net::UnixStream>>,
     orders: Arc<Orders>,
@@ -42,7 +42,7 @@ impl Drop for CommandLink {
 }
 
 impl CommandLink {
-    /// `dir` is the backend's directory.
+    /// Connects to the guard's command socket in the backend's directory `dir`.
     pub async fn connect(dir: &File) -> io::Result<Self> {
         let stream = tokio::net::UnixStream::connect(path_in(dir, COMMAND_SOCKET)).await?.into_std()?;
         let reports = BufReader::new(tokio::net::UnixStream::from_std(stream.try_clone()?)?).lines();
@@ -69,7 +69,7 @@ impl CommandLink {
         self.reports.get_mut().write_all(line).await
     }
 
-    /// Cancel-safe.
+    /// Reads the guard's next report. Cancel-safe.
     pub async fn next_report(&mut self) -> io::Result<CommandReport> {
         let text =
             self.reports.next_line().await?.ok_or_else(|| io::Error::other("the backend has ended"))?;
@@ -80,7 +80,7 @@ impl CommandLink {
         Ok(report)
     }
 
-    /// Call after the command's exit. If it was killed, this waits until its children have ended too.
+    /// Waits for the children of a killed command to exit. Call this after the command itself has exited.
     pub async fn finish(mut self) -> io::Result<()> {
         if self.orders.is_killing.load(Ordering::Relaxed)
             && let Ok(CommandReport::Refused(why)) = self.next_report().await
@@ -98,7 +98,7 @@ impl CommandLink {
         })
     }
 
-    /// `to` is a non-blocking pipe, terminal or socket. It is absent if the command has no input.
+    /// Wraps `to`, a non-blocking pipe, terminal or socket, as the command's input. `None` means no input.
     pub fn input(&self, to: Option<OwnedFd>) -> io::Result<Pin<Box<dyn AsyncWrite + Send>>> {
         let is_terminal = to.as_ref().is_some_and(IsTerminal::is_terminal);
         let to = to.map(pipe::Sender::from_owned_fd_unchecked).transpose()?;
@@ -106,7 +106,7 @@ impl CommandLink {
     }
 }
 
-/// The error for a guard's refusal of [`CommandOrder::Kill`].
+/// Builds the error for a guard's refusal of [`CommandOrder::Kill`].
 pub(super) fn not_killed(why: &str) -> io::Error {
     io::Error::other(format!("it could not be killed, and may still be running: {why}"))
 }
@@ -122,8 +122,8 @@ impl AsyncWrite for CommandInput {
         let Self { to: Some(to), is_terminal, .. } = self.get_mut() else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        // An engine creates its terminals without this mode. Setting it once would come too late for a shell,
-        // which restores the modes that it found at its start.
+        // Set `IUTF8`, which container engines leave off, at every erase key. Setting it once is not enough,
+        // since a shell restores the modes that it found at startup.
         if *is_terminal && bytes.iter().any(|byte| terminal::ERASE_KEYS.contains(byte)) {
             terminal::erase_whole_characters(&*to);
         }
@@ -136,7 +136,7 @@ impl AsyncWrite for CommandInput {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(to) = self.to.take() {
-            // This fails for a pipe, which ends when the guard has closed its copy too.
+            // Shutdown fails on a pipe, which instead ends once the guard closes its copy too.
             let _ = socket2::SockRef::from(&to).shutdown(Shutdown::Write);
             self.orders.send(&CommandOrder::EndInput);
         }

@@ -1,4 +1,4 @@
-//! Notes and collects the [`Evidence`] about a backend, for a drone that finds its guard gone.
+//! Records and collects the [`Evidence`] about a backend, for a drone that finds its guard gone.
 
 use crate::disk::data_dir::{BackendsDir, file_id};
 use crate::disk::small_files;
@@ -12,13 +12,13 @@ use tokio::task::spawn_blocking;
 
 const INIT_NOTE: &str = "init";
 
-/// This process's PID namespace; `None` if `/proc` hides other users' processes, such as PID 1.
+/// Returns this process's PID namespace, or `None` if `/proc` hides other users' processes such as PID 1.
 fn visible_pid_namespace() -> Option<FileId> {
     processes::read(1, "cgroup").ok().flatten()?;
     std::fs::metadata("/proc/self/ns/pid").ok().as_ref().map(file_id)
 }
 
-/// Notes a backend's container. Call it before the guard is started.
+/// Records a backend's container id. Must be called before the guard is started.
 pub(super) async fn note_container(dirs: &BackendsDir, backend: &str, id: &str) -> io::Result<()> {
     let note = ContainerNote { id: id.to_owned(), pid_namespace: visible_pid_namespace() };
     tokio::fs::write(dirs.path().join(backend).join(CONTAINER_NOTE), serde_json::to_vec(&note)?).await
@@ -28,11 +28,11 @@ pub(super) async fn note_container(dirs: &BackendsDir, backend: &str, id: &str) 
 pub(super) fn note_init(dirs: &BackendsDir, backend: &str, pid: i32) {
     let Ok(Some(init)) = processes::one(pid) else { return };
     let path = dirs.path().join(backend).join(INIT_NOTE);
-    // The disk may hang. Without the note, a later drone only waits for more processes than it must.
+    // Write in the background, as the disk may hang. Without the file, a later drone merely waits longer.
     spawn_blocking(move || std::fs::write(path, format!("{}\n{}", init.started, time_offsets()?)));
 }
 
-/// The start times in `/proc` are shifted by the offsets of the reader's time namespace.
+/// Returns the offsets of this time namespace, by which the start times in `/proc` are shifted.
 fn time_offsets() -> io::Result<String> {
     Ok(processes::if_there(std::fs::read_to_string("/proc/self/timens_offsets"))?.unwrap_or_default())
 }
@@ -58,12 +58,12 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
     })
 }
 
-/// Which unidentifiable processes a later drone must wait for. The lock shows whether the guard lives.
+/// The unidentifiable processes that a later drone must wait for. The guard itself is detected by its lock.
 pub(super) enum Suspects {
     All,
-    /// The init of a PID namespace exits last. This is when the backend's own was started, if that was noted.
+    /// Only the PID namespace's init, which exits last. Holds its start time, if that was recorded.
     Init(Option<u64>),
-    /// A container is found by its cgroup.
+    /// No process, since a container is found by its cgroup.
     None,
 }
 

@@ -1,4 +1,4 @@
-//! A guard's process, as the drone starts or adopts it, and what is sent to it.
+//! Starts or adopts a guard's process, and writes to it.
 
 use super::guard_program::GuardProgram;
 use super::leftovers::{Family, KnownGuard};
@@ -15,11 +15,10 @@ use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::task::spawn_blocking;
 
-/// A guard's process.
 pub(super) enum GuardProcess {
     /// Started by this drone.
     Child(ProcessHandle),
-    /// Started by an earlier one.
+    /// Started by an earlier drone.
     Adopted(ProcessHandle),
 }
 
@@ -42,18 +41,18 @@ pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Res
     opened.await.map_err(io::Error::other)?
 }
 
-/// A guard, and how it is talked to.
+/// A guard's process and the streams to and from it.
 pub(super) struct Guard {
     pub(super) process: GuardProcess,
-    /// Present for a child, which is reaped when this is dropped.
+    /// Set if the guard is this drone's child. Dropping it reaps the guard.
     pub(super) known: Option<KnownGuard>,
-    /// `None` when the guard stops reading.
+    /// The stream for updates, or `None` once the guard has stopped reading.
     pub(super) input: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    /// Its reports.
+    /// The stream of the guard's reports.
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
-    /// What is said first: the line that arms it.
+    /// The first line to send, which arms the guard.
     pub(super) arm_line: Vec<u8>,
-    /// The port of its backend, if that is isolated.
+    /// The backend's port, if the backend is isolated.
     pub(super) isolated_port: Option<u16>,
 }
 
@@ -71,7 +70,7 @@ impl Guard {
         let (output, stdout) = io::pipe()?;
         let input = pipe::Sender::from_owned_fd(input.into())?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        // Not the drone's stderr: whoever reads a killed drone's output must not wait for its guards.
+        // Give the guard its log as stderr, so that a reader of the drone's stderr does not wait for guards.
         let streams = [stdin.into(), stdout.into(), log.into()];
         let small = GuardProgram::found();
         let exec = prepare_exec(small, program, backend)?;
@@ -89,7 +88,7 @@ impl Guard {
         })
     }
 
-    /// An earlier drone's. It has been armed long since.
+    /// Wraps the connection to an earlier drone's guard, which is already armed.
     pub(super) fn adopted(link: Link) -> Self {
         let Link { reader, writer, process, hello } = link;
         Self {
@@ -103,7 +102,7 @@ impl Guard {
     }
 }
 
-/// Returns what the child runs. Nobody waits for it, so an exec that fails looks like a guard that has died.
+/// Returns the closure that execs the guard in the child. A failed exec looks like a guard that has died.
 fn prepare_exec(
     small: Option<&'static GuardProgram>,
     program: &Path,
@@ -114,9 +113,9 @@ fn prepare_exec(
     let role = CString::new(GUARD_ARGUMENT)?;
     let backend = CString::new(backend)?;
     Ok(move || {
-        // The first is its name in the list of processes.
+        // `argv[0]` is the name that the process list shows.
         let arguments = [c"holdfast-drone".as_ptr(), role.as_ptr(), backend.as_ptr(), std::ptr::null()];
-        // SAFETY: C strings that the closure owns, and a null pointer after them.
+        // SAFETY: the arguments are C strings that the closure owns, followed by a null pointer.
         unsafe {
             if let Some(small) = small {
                 small.exec(&arguments);
@@ -127,7 +126,7 @@ fn prepare_exec(
     })
 }
 
-/// Sends the guard a part of `unsent`, and removes that part. Cancel-safe.
+/// Writes a prefix of `unsent` to the guard, and removes it from `unsent`. Cancel-safe.
 pub(super) async fn send_part(
     pipe: &mut Option<Box<dyn AsyncWrite + Send + Unpin>>,
     unsent: &mut Vec<u8>,

@@ -1,8 +1,8 @@
-//! Finds `holdfast-guard`, a small program beside the drone's that holds only the guard.
+//! Finds `holdfast-guard`, the small guard-only binary beside the drone's.
 //!
-//! The loader relocates a whole program in each process that runs it, and those pages are most of the memory of a guard that runs
-//! as `holdfast-drone guard`. Both programs get the same arguments and show the same names, so other drones cannot tell them
-//! apart. The drone's own program serves whenever the small one cannot.
+//! Most of the memory of a guard that runs as `holdfast-drone guard` is relocated pages of the large binary.
+//! Both binaries get the same arguments and process names, so other drones cannot tell them apart. The
+//! drone's own binary is the fallback.
 
 use holdfast_types::Build;
 use std::ffi::{CString, c_char};
@@ -14,13 +14,12 @@ use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use tracing::info;
 
-/// This program, also after its file was replaced by an upgrade.
+/// The path of this program, which stays valid after an upgrade replaces its file.
 pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
 const NAME: &str = "holdfast-guard";
-/// The bits of a file's mode that let its group and others write it.
 const WRITE_BY_OTHERS: u32 = 0o022;
 
-/// How long it may take to print its version. After a reload, the backends' leases run down meanwhile.
+/// Timeout for `--version`. It is short, since after a reload the backends' leases run down meanwhile.
 const VERSION_WAIT_MS: i32 = 2_000;
 
 /// A file's size, the seconds and nanoseconds of its last modification, and its owner, group and mode.
@@ -28,17 +27,17 @@ type Stamp = ([i64; 3], [u32; 3]);
 
 static FOUND: OnceLock<GuardProgram> = OnceLock::new();
 
-/// The small program, kept open so that an upgrade of the file does not change what this drone starts.
+/// The guard binary, kept open so that an upgrade of the file does not change which guard this drone starts.
 pub(crate) struct GuardProgram {
     file: File,
-    /// Leads to `file` in this process and its forks.
+    /// A path to `file` that is valid in this process and its forks.
     path: CString,
-    /// As of the check of its version.
+    /// The file's stamp when its version was checked.
     stamp: Stamp,
 }
 
-/// Changes when a file is overwritten in place or given to others, but not when it is removed. It makes the system call itself: a wrapper of a
-/// preloaded library may take a lock, which a forked child must not.
+/// Returns a stamp that changes if the file is overwritten or its access changes, but not if it is unlinked.
+/// Uses a raw system call, since a preloaded wrapper may take a lock, which a forked child must not do.
 fn stamp(file: &File) -> Option<Stamp> {
     // SAFETY: all zeros are a valid `stat`, which the kernel fills for an open descriptor.
     unsafe {
@@ -51,7 +50,7 @@ fn stamp(file: &File) -> Option<Stamp> {
     }
 }
 
-/// Reads the program's first output and kills it, so that one that hangs does not hold up the drone.
+/// Runs `path --version` and kills it after its first output, so that a hang cannot block the drone.
 fn version_of(path: &str) -> io::Result<Vec<u8>> {
     let (mut output, input) = io::pipe()?;
     let mut child = Command::new(path)
@@ -61,7 +60,7 @@ fn version_of(path: &str) -> io::Result<Vec<u8>> {
         .stderr(Stdio::null())
         .spawn()?;
     let mut awaited = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    // SAFETY: one valid `pollfd`.
+    // SAFETY: the pointer refers to one valid `pollfd`.
     let is_readable = unsafe { libc::poll(&raw mut awaited, 1, VERSION_WAIT_MS) } == 1;
     let mut line = [0; 256];
     let read = if is_readable {
@@ -75,7 +74,7 @@ fn version_of(path: &str) -> io::Result<Vec<u8>> {
 }
 
 impl GuardProgram {
-    /// Looks for it. Call it once, before the drone locks its mappings in memory and before it reaps orphans.
+    /// Finds the guard binary. Call once, before the drone locks its memory or starts reaping orphans.
     pub(crate) fn find() {
         match Self::open() {
             Ok(program) => {
@@ -91,11 +90,11 @@ impl GuardProgram {
 
     fn open() -> io::Result<Self> {
         let beside = std::env::current_exe()?.with_file_name(NAME);
-        // To open a named pipe would block.
+        // `O_NONBLOCK` keeps the open from hanging if the path is a FIFO.
         let file =
             File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(beside)?;
         let (its, own) = (file.metadata()?, fs::metadata(OWN_PROGRAM)?);
-        // It runs with the drone's rights, and the directory may be one that others can write.
+        // Check who can write the binary, since it runs with the drone's privileges.
         let has_other_writers = (its.uid(), its.gid()) != (own.uid(), own.gid())
             || its.mode() & !own.mode() & WRITE_BY_OTHERS != 0;
         if !its.is_file() || has_other_writers {
@@ -105,16 +104,16 @@ impl GuardProgram {
         }
         let stamp = stamp(&file).ok_or_else(io::Error::last_os_error)?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // A guard of another build would ignore the fields of `Arm` that it does not know.
+        // Require the same build, since another would ignore the `Arm` fields that it does not know.
         let version = version_of(&path)?;
         let (version, expected) = (String::from_utf8_lossy(&version), format!("{NAME} {}", Build::current()));
         if version.trim_end() != expected {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
         }
-        // The drone locks the mapping, so that no guard has to page in the code that kills its backend.
+        // Map the binary, so that the drone's memory lock covers it and no kill waits for a page-in.
         let (anywhere, bytes) =
             (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
-        // SAFETY: a new mapping, which is never read and never removed.
+        // SAFETY: this creates a new mapping, which is never read and never removed.
         let mapped =
             unsafe { libc::mmap(anywhere, bytes, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
         if mapped == libc::MAP_FAILED {
@@ -132,10 +131,10 @@ impl GuardProgram {
     ///
     /// # Safety
     ///
-    /// `arguments` must be C strings and a null pointer.
+    /// `arguments` must be C strings followed by a null pointer.
     pub(super) unsafe fn exec(&self, arguments: &[*const c_char]) {
         if stamp(&self.file) == Some(self.stamp) {
-            // SAFETY: a C string, and the caller's arguments.
+            // SAFETY: `path` is a C string, and the caller vouches for `arguments`.
             unsafe { libc::execv(self.path.as_ptr(), arguments.as_ptr()) };
         }
     }

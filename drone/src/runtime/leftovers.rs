@@ -1,7 +1,7 @@
-//! What a killed guard leaves behind, and how it is ended and reaped.
+//! Kills and reaps the processes that a killed guard leaves behind.
 //!
-//! The drone is a child subreaper: what a dead guard has started comes to it. So every child of the drone that is no
-//! guard (and was not there before the drone: a shell may `exec` it) was left by a guard.
+//! The drone is a child subreaper, so it inherits a dead guard's processes. Any child of the drone is such a
+//! leftover, unless it is a guard or predates the drone (a shell may `exec` the drone).
 
 use super::evidence::Suspects;
 use crate::disk::data_dir::{BackendsDir, ENV_BACKEND_DIR};
@@ -25,27 +25,26 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// How often to scan for the processes of a killed guard's backend, where nothing signals their exit.
+/// How often to scan for a killed guard's processes, when nothing signals their exit.
 pub(super) const HUNT_INTERVAL: Duration = Duration::from_millis(50);
-/// Looks at the machine's processes that are made at a time. A process that hangs can delay the
-/// thread that reads its environment, and other work needs threads too.
+/// Limits concurrent process scans, since reading a hung process's environment blocks a thread.
 static LOOKS: Semaphore = Semaphore::const_new(8);
 
-/// The children of this process that are no orphans of a guard: guards, and those older than the drone.
+/// Distinguishes leftovers from this process's other children: guards, and those that predate the drone.
 #[derive(Debug, Clone)]
 pub(super) struct Family {
     own_pid: i32,
-    /// The children from before the start, each with its number and [`Process::started`].
+    /// The children that predate the drone, each as its pid and [`Process::started`].
     inherited: Arc<HashSet<(i32, u64)>>,
-    /// Those that `/proc` hides.
+    /// The children that predate the drone and that `/proc` hides.
     inherited_hidden: Arc<[i32]>,
 }
 
-/// A guard that counts as known until this is dropped, which reaps it if it has ended.
+/// A guard's registration as a known child. Dropping it unregisters the guard and reaps it if it has exited.
 #[derive(Debug)]
 pub(super) struct KnownGuard {
     pub(super) pid: i32,
-    /// The start time, as in [`Process::started`], or 0 if unknown. All of the backend is younger.
+    /// The guard's [`Process::started`], or 0 if unknown. No process of the backend is older.
     pub(super) started: u64,
 }
 
@@ -58,7 +57,7 @@ impl Drop for KnownGuard {
 }
 
 impl Family {
-    /// With the children that are there already.
+    /// Records the children that this process already has.
     pub(super) fn new() -> io::Result<Self> {
         let own_pid = Pid::this().as_raw();
         let children =
@@ -80,21 +79,21 @@ impl Family {
         Ok(KnownGuard { pid, started })
     }
 
-    /// Reaps what was left and has ended. What cannot be looked at now is reaped the next time.
+    /// Reaps exited leftovers. After an error they are reaped by the next call.
     pub(super) fn reap(&self) {
         let left = processes::all().and_then(|all| self.left(&all)).unwrap_or_default();
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes that have the backend's mark in their environment, and orphans with no mark of
-    /// this drone. Spares those of other backends, and those older than `since`, the guard's start. Returns
-    /// whether it found any. After an error more may be left.
+    /// Kills the processes with `backend`'s mark in their environment, and orphans without a mark of this
+    /// drone. Spares processes older than `since`, the guard's start. Returns true if it found any. After an
+    /// error more may be left.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
     }
 
-    /// Kills the children that were left behind and that `/proc` hides; whether there were any.
+    /// Kills the leftover children that `/proc` hides, and returns true if there were any.
     fn end_hidden(&self) -> io::Result<bool> {
         if !prctl::get_child_subreaper()? {
             return Ok(false);
@@ -130,7 +129,7 @@ impl Family {
                 Err(e) => return Err(e),
             };
             if is_target {
-                // At once: the look at the next process may take long.
+                // Kill at once, since examining the next process may be slow.
                 self.end(&[*process], |pid| {
                     let _ = kill(pid, Signal::SIGKILL);
                 });
@@ -140,9 +139,9 @@ impl Family {
         unseen.into_iter().next().map_or(Ok(!targets.is_empty()), |(_, e)| Err(e))
     }
 
-    /// The children that were left behind.
+    /// Returns the children in `all` that dead guards have left behind.
     fn left(&self, all: &[Process]) -> io::Result<Vec<Process>> {
-        // In a process that is no subreaper, other children are its own business.
+        // A process that is not a subreaper inherits no leftovers.
         if !prctl::get_child_subreaper()? {
             return Ok(Vec::new());
         }
@@ -151,7 +150,7 @@ impl Family {
         Ok(all.iter().filter(|p| p.parent == self.own_pid && !is_known(p)).copied().collect())
     }
 
-    /// Does this to processes that were seen before, and reaps them, unless their numbers mean others by now.
+    /// Applies `how` to each of `processes` and reaps it, skipping any whose pid has been reused.
     fn end(&self, processes: &[Process], how: impl Fn(Pid)) {
         let _no_child_is_started = guards();
         for process in processes {
@@ -164,8 +163,8 @@ impl Family {
     }
 }
 
-/// The mark of a process. Drones of commit 8c4fa31 set none, and their journals have no data id: a process with the id and the
-/// token of such a backend counts as marked for it.
+/// Returns a process's mark, its `HOLDFAST_BACKEND_DIR`. A backend whose journal has no data id was started
+/// without a mark, so its processes are matched by backend id and fencing token.
 fn mark_of(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<Option<Vec<u8>>> {
     let (mark, has) = (processes::variable(pid, ENV_BACKEND_DIR)?, |name, value: &str| {
         processes::variable(pid, name).map(|found| found.as_deref() == Some(value.as_bytes()))
@@ -181,9 +180,8 @@ fn mark_of(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<Option<Vec
     Ok(mark)
 }
 
-/// Whether the mark `found` is that of the backend with the mark `own`, or of another backend of this drone; none if it is
-/// neither. A mark is the backend's own directory. A process may change its mark, so one that names something below that
-/// directory is the backend's as well.
+/// Compares the mark `found` with `own`: `Some(true)` for the same backend, `Some(false)` for another of this
+/// drone, and `None` otherwise. A mark is a backend's work directory, and a path below it also matches.
 fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     let (found, own) = (Path::new(OsStr::from_bytes(found)), Path::new(own));
     if found.starts_with(own) {
@@ -193,7 +191,7 @@ fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     own.ancestors().nth(2).filter(|backends| found.starts_with(backends)).map(|_| false)
 }
 
-/// Those that fit, and those that could not be judged.
+/// Returns the processes for which `fits` is true, and those for which it fails.
 fn split(
     all: &[Process],
     fits: impl Fn(&Process) -> io::Result<bool>,
@@ -209,8 +207,7 @@ fn split(
     (fitting, unseen)
 }
 
-/// Kills a backend's guard, also that of an earlier drone, and what has the backend's mark in its environment, until nothing is
-/// found any more and nothing holds the backend's directory.
+/// Kills a backend's guard and marked processes, until none is left and the guard's log is unlocked.
 pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
     let (id, mark) = (backend.clone(), dirs.mark(&backend));
     let look = move || {
@@ -227,7 +224,7 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
             }
             Ok(is_left)
         });
-        // Any process on the machine may hang in its exit.
+        // Ignore unreadable processes that cannot be the backend's, since any process may hang while exiting.
         if !unseen.is_empty() {
             let suspects = Suspects::of(&dirs, &id);
             unseen.retain(|(process, _)| suspects.include(process));
@@ -240,13 +237,13 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
     hunt_down(&backend, look).await;
 }
 
-/// The signal that ends one of a guard's processes. A watchdog only has to be resumed: once the guard is
-/// dead, it kills the container without the engine and exits.
+/// Returns the signal for one of a guard's processes. A watchdog only needs SIGCONT: once the guard is dead,
+/// it kills the container without the engine and exits.
 fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }
 
-/// Runs a [`Hunt`] until nothing is left.
+/// Repeats `look`, paced by a [`Hunt`], until it finds no more processes.
 pub(super) async fn hunt_down(
     backend: &str,
     look: impl Fn() -> io::Result<bool> + Clone + Send + Sync + 'static,
@@ -264,9 +261,8 @@ pub(super) async fn hunt_down(
     }
 }
 
-/// Whether a process is a backend's guard, or was forked by it (as the namespace's init is): by its command line, which
-/// is cheap, and by its standard error, which is the log in this backend's directory and no other drone's. One that is ending
-/// shows neither.
+/// Returns true if `pid` is `backend`'s guard or a fork of it, such as the namespace's init. Checks the
+/// command line, and then that stderr is this drone's `guard.log`. An exiting process shows neither.
 fn is_of_guard(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<bool> {
     let command = [b"holdfast-drone\0guard\0", backend.as_bytes(), b"\0"].concat();
     if processes::read(pid, "cmdline")?.is_none_or(|found| found != command) {
@@ -277,7 +273,7 @@ fn is_of_guard(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<bool> 
         Err(e) => return if processes::is_foreign(pid)? { Ok(false) } else { Err(e) },
     };
     let log = dirs.guard_log(backend).into_os_string().into_vec();
-    // The kernel says so of a file that was removed.
+    // The kernel appends this suffix to the path of an unlinked file.
     let removed = [log.as_slice(), b" (deleted)"].concat();
     Ok(stderr.is_some_and(|stderr| {
         let stderr = stderr.into_os_string().into_vec();
@@ -285,7 +281,6 @@ fn is_of_guard(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<bool> 
     }))
 }
 
-/// Reaps a process that has ended, if it is a child of this process.
 pub(super) fn reap(pid: i32) {
     let _ = processes::reap(Some(pid));
 }

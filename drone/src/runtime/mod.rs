@@ -38,38 +38,37 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 
-/// Names the directory of its template's code in a backend's environment.
+/// The environment variable that gives a backend the directory of its template's code.
 const ENV_CODE_DIR: &str = "HOLDFAST_CODE_DIR";
 
-/// A backend to run.
 #[derive(Clone)]
 pub struct BackendSpec {
-    /// Its name; safe as a file name.
+    /// The backend's id, which is safe to use as a file name.
     pub id: String,
     pub executable: Executable,
     pub key: KeyConfig,
     pub token: u64,
-    /// One token for all connections.
+    /// The connection token that all users of the backend share, if any.
     pub static_token: Option<String>,
-    /// What proxies and probes send to it in `x-verified-proxy-secret`.
+    /// The secret that proxies and probes send to the backend in `x-verified-proxy-secret`.
     pub proxy_secret: Option<String>,
-    /// Where it has to listen.
+    /// The address on which the backend must listen.
     pub address: SocketAddr,
-    /// What it may connect to, if its template says so.
+    /// The template's rules for outgoing connections, if any.
     pub egress: Option<Egress>,
-    /// Set if it must not start without its key's files.
+    /// Set if the backend needs its key's files before it can start.
     pub files_config: Option<FilesConfig>,
-    /// Those files, once they are prepared.
+    /// The key's working copy, once it is prepared.
     pub files: Option<FilesDir>,
-    /// Its template's code, while that has yet to be fetched.
+    /// The template's code, until it has been fetched.
     pub code: Option<Box<Code>>,
-    /// The directory of that code afterwards. The backend's journal keeps it from being evicted.
+    /// The directory of the fetched code. The backend's journal protects it from eviction.
     pub code_dir: Option<PathBuf>,
-    /// What serves its `HOLDFAST_SOCKET`. Without it the backend gets none.
+    /// The server for `HOLDFAST_SOCKET`. With `None` the backend gets no socket.
     pub socket: Option<Arc<BackendSocket>>,
 }
 
-/// Shows no token, secret or variable.
+/// Prints only the id, to keep tokens, secrets and variables out of logs.
 impl std::fmt::Debug for BackendSpec {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackendSpec").field("id", &self.id).finish_non_exhaustive()
@@ -80,7 +79,7 @@ impl std::fmt::Debug for BackendSpec {
 #[derive(Debug, Clone)]
 pub struct FilesDir {
     pub(crate) path: PathBuf,
-    /// The time of the save that the key goes on from, if its home was lost.
+    /// The time of the save from which the key resumes, if its home drone was lost.
     pub(crate) as_of: Option<String>,
     /// The save that was downloaded, if no backend has had the directory since.
     pub(crate) downloaded: Option<Save>,
@@ -88,14 +87,15 @@ pub struct FilesDir {
 }
 
 impl FilesDir {
-    /// The variables for a backend that sees the directory at `seen_at`.
+    /// Returns the environment variables for a backend that sees the directory at `seen_at`.
     fn env(&self, seen_at: &str) -> impl Iterator<Item = (String, String)> + use<> {
         let as_of = self.as_of.clone().map(|time| ("HOLDFAST_FILES_AS_OF".to_owned(), time));
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
-    /// Root gets only those of an archive, since it may have chosen other owners itself.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
+    /// all entries are changed only after an archive import, since root may have chosen other owners on
+    /// purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -105,7 +105,7 @@ impl FilesDir {
                 let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
                 give(&files.path, user.uid(), user.gid())
             });
-            // The start may have been cancelled, and a save must still wait for this.
+            // Hold the permit until here, so that a save waits for this work even if the start is cancelled.
             drop(files);
             given
         });
@@ -114,7 +114,8 @@ impl FilesDir {
 }
 
 impl BackendSpec {
-    /// Holdfast's variables for a backend, which override the user's. Of the key, only the name is passed.
+    /// Returns Holdfast's variables for the backend, which override the user's. The key's namespace is
+    /// omitted.
     pub fn session_env(&self) -> Vec<(String, String)> {
         let mut env = vec![
             ("HOST".to_owned(), own_ip(self.address.ip()).to_string()),
@@ -131,7 +132,7 @@ impl BackendSpec {
         env
     }
 
-    /// For a drone that does not isolate. The spawn may have been scheduled before the flag was turned off.
+    /// Rejects `egress` on a drone without isolation, which may have been turned off after scheduling.
     fn refuse_egress(&self) -> Result<(), FieldError> {
         match self.egress {
             Some(_) => Err(FieldError::new("egress", "needs a drone with --isolate-backends")),
@@ -139,7 +140,7 @@ impl BackendSpec {
         }
     }
 
-    /// The default `HOME`, if that is to be the key's directory, which the backend sees at `seen_at`.
+    /// Returns the default `HOME` variable if `files.home` is set. The backend sees its files at `seen_at`.
     fn home(&self, seen_at: &str) -> Option<(String, String)> {
         let is_home = self.files.is_some()
             && self.files_config.as_ref().is_some_and(|config| config.home == Some(true));
@@ -158,11 +159,11 @@ impl BackendSpec {
     }
 }
 
-/// A way to run backends.
+/// Runs backends, as processes or as containers.
 ///
 /// Backends must end at the hard deadline of the latest [`Desired`], even if the drone dies.
 pub trait Runtime: Send + Sync + 'static {
-    /// Runs one backend until nothing of it is left. The last of its `observations` is always
+    /// Runs one backend until all its processes are gone. The last of its `observations` is always
     /// [`Observation::Gone`] or [`Observation::MayBeLeft`]. Dropping the future does not end the backend.
     fn run(
         &self,
@@ -171,8 +172,8 @@ pub trait Runtime: Send + Sync + 'static {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()>;
 
-    /// Like [`Runtime::run`] for an earlier drone's backend, whose guard repeats all its reports. The initial
-    /// `desired` is what the guard was last told.
+    /// Like [`Runtime::run`] for an earlier drone's backend, whose guard replays all its reports. The initial
+    /// `desired` is the last state that the guard received.
     fn adopt(
         &self,
         id: String,
@@ -181,10 +182,10 @@ pub trait Runtime: Send + Sync + 'static {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()>;
 
-    /// Whether it starts a backend only in a PID namespace or a container.
+    /// Returns true if every backend is started in a PID namespace or a container.
     fn contains(&self) -> bool;
 
-    /// Checks that its container engine responds. It succeeds at once without one.
+    /// Checks that the container engine responds. Always succeeds if the runtime has none.
     fn ping(&self) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async { Ok(()) })
     }
@@ -192,7 +193,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Streams the last `lines` lines of a backend's output, and with `follow` the rest until it ends.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 
-    /// Starts a command in a running backend. Completes only once the process exists, so a stop finds it.
+    /// Starts a command in a running backend. Returns only once the process exists, so that a pause finds it.
     fn exec(
         &self,
         backend: &str,
@@ -200,7 +201,7 @@ pub trait Runtime: Send + Sync + 'static {
         streams: CommandStreams,
     ) -> BoxFuture<'static, io::Result<RunningCommand>>;
 
-    /// Ends whatever earlier drones may have left of a backend, its guard first; done when nothing of it is found any more.
-    /// The result is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
+    /// Kills an inherited backend's guard and then its remaining processes, until none is found. The result
+    /// is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
     fn end_left(&self, id: String) -> BoxFuture<'static, Left>;
 }

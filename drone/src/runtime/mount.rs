@@ -7,12 +7,12 @@
 //!   BASE/@<namespace>/<path>   mount: "path"
 //! ```
 //!
-//! Names of keys and namespaces are encoded so that different ones never share a directory, and none is `..`, hidden, or
-//! begins with `@`. A path is taken as it is, and refused if it is absolute, holds `..`, begins with `@`, or leads over a
-//! symbolic link, wherever that leads: each directory is opened below the one before it, and links are not followed.
+//! Key and namespace names are encoded so that different names never share a directory, and none is `..`,
+//! hidden, or begins with `@`. A path is used as given, and refused if it is absolute, contains `..`, begins
+//! with `@`, or crosses a symlink. Each directory is opened relative to its parent, without following links.
 //!
-//! The path is resolved again when the backend starts, and a backend that has `a` mounted can put a link in the place of `a/b` in
-//! between. With `--backend-user` a guard follows no link either, but a container engine does: see
+//! The path is resolved again when the backend starts, and a backend that mounts `a` could meanwhile replace
+//! `a/b` with a link. With `--backend-user` a guard follows no link either, but a container engine does: see
 //! [`MountField::check_is_flat`].
 
 use holdfast_api::{FieldError, KeyConfig};
@@ -32,33 +32,30 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 
 const FIELD: &str = "executable.mount";
-/// Longest path that may be asked for, in bytes.
 const PATH_BYTES_MAX: usize = 1_024;
-/// Longest name of a directory that stands for a key or namespace, in bytes; file systems take 255.
+/// Maximum length of a key's or namespace's directory name. File systems allow 255 bytes.
 const NAME_BYTES_MAX: usize = 200;
-/// How much of a longer name is kept beside its hash, for people, in bytes.
+/// The readable prefix of an overlong name that is kept beside its hash.
 const NAME_BYTES_KEPT: usize = 64;
-/// Of directories that are made.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
-/// Longest wait for the base's file system.
+/// Timeout for operations on the file system of `--mount-base`.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// Limits the threads that block on the base. If it hangs, the drone needs the others for its own disk.
+/// Limits the threads that block on `--mount-base`, so that a hung mount leaves threads for the drone's disk.
 static THREADS: Semaphore = Semaphore::const_new(16);
 
-/// What to mount.
+/// The parsed value of `executable.mount`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MountField {
-    /// Nothing.
     None,
     /// The key's own directory.
     OfKey,
-    /// A directory of this name.
+    /// A path relative to the base, or to the namespace's directory.
     Path(String),
 }
 
 impl MountField {
-    /// Refuses a nested path. A flat one's parent is the base or a namespace's, which no backend can change.
+    /// Rejects a nested path. A flat path is safe because no backend can modify its parent directory.
     pub(super) fn check_is_flat(&self) -> Result<(), FieldError> {
         match self {
             Self::Path(path) if path.trim_end_matches('/').contains('/') => Err(FieldError::new(
@@ -70,7 +67,6 @@ impl MountField {
     }
 }
 
-/// Reads `executable.mount`.
 pub(super) fn field(value: Option<&Value>) -> Result<MountField, FieldError> {
     match value {
         None | Some(Value::Null | Value::Bool(false)) => Ok(MountField::None),
@@ -96,8 +92,8 @@ pub(super) async fn directory(
     made.map_err(|e| FieldError::new(FIELD, format!("{}: {e}", base.display())))?.map(Some)
 }
 
-/// Returns where the base is now, without links, and takes away the permissions of the user `kept_out` on it. Fails if the base
-/// contains `drones_own`.
+/// Resolves the base's symlinks, and revokes the permissions of the user `kept_out` on it. Fails if the base
+/// contains `drones_own`, the data directory.
 ///
 /// The mount that hides the base from a process stays with the directory that it covers. Only permissions keep a running process
 /// out of a base that is replaced or mounted again.
@@ -129,7 +125,7 @@ pub(super) async fn resolve_base(
     .await?
 }
 
-/// Revokes a user's permissions on the base, and logs the old ones. Spares a directory such as `/tmp`.
+/// Revokes `user`'s permissions on the base, and logs the old ones. Refuses a sticky directory like `/tmp`.
 fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
     let access = || base.metadata().map(|found| (found.uid(), found.mode() & 0o7777));
     let (owner, mode) = access()?;
@@ -146,10 +142,9 @@ fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Does work that blocks on the base's file system, and waits for it for a limited time.
+/// Runs blocking `work` on the base's file system, with a timeout.
 async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let done = async {
-        // The semaphore is never closed.
         let permit = THREADS.acquire().await;
         let work = move || {
             let _permit = permit;
@@ -161,7 +156,7 @@ async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     tokio::time::timeout(WAIT_MAX, done).await.map_err(hangs)?
 }
 
-/// The names of the directories on the way from the base.
+/// Returns the path components from the base to the mounted directory.
 fn names(mount: &MountField, key: &KeyConfig) -> Result<Option<Vec<String>>, FieldError> {
     let mut names = Vec::new();
     if !key.namespace.is_empty() {
@@ -192,7 +187,7 @@ fn check_path(path: &str) -> Result<(), FieldError> {
     if path.contains('\0') {
         return refuse("must not hold NUL bytes");
     }
-    // "a//b" and "a/./b" too: what looks odd is refused, not repaired.
+    // Reject "a//b" and "a/./b" too, instead of normalizing them.
     if path.trim_end_matches('/').split('/').any(|name| matches!(name, "" | "." | "..")) {
         return refuse("must name a directory below the base, without '.' and '..'");
     }
@@ -207,14 +202,14 @@ fn encode(text: &str) -> String {
         name.replace_range(..1, "%2E");
     }
     if name.is_empty() {
-        // A name that nothing else is encoded to.
+        // No other text encodes to a lone "%".
         return "%".to_owned();
     }
     if name.len() > NAME_BYTES_MAX {
         let hash = hex::encode(Sha256::digest(text));
-        // Only ASCII is in it.
+        // The name is ASCII, so it can be cut at any byte.
         name.truncate(NAME_BYTES_KEPT);
-        // No text is encoded with "%=" in it.
+        // The separator "%=" never occurs in an encoded name.
         name = format!("{name}%={hash}");
     }
     name
@@ -237,7 +232,7 @@ fn open_or_make(base: &Path, names: &[String], user: Option<&str>) -> Result<Pat
         let below = || openat(&directory, name.as_str(), flags, Mode::empty());
         let opened = match below() {
             Err(Errno::ENOENT) => match mkdirat(&directory, name.as_str(), DIRECTORY_MODE) {
-                // Another process was faster. What it has made is checked when it is opened.
+                // `EEXIST` means that another process won the race. Opening the entry validates it.
                 Ok(()) | Err(Errno::EEXIST) => below(),
                 Err(e) => Err(e),
             },

@@ -1,7 +1,7 @@
 //! Identifies the storage behind `--mount-base`, to warn operators when a pool's drones do not share it.
 //!
-//! The first drone writes a random id into a marker file in the base, and each drone registers with the id that it reads there as
-//! a label. Controllers of every version store and list labels, and the command line compares them.
+//! The first drone writes a random id to a marker file in the base. Each drone registers with that id as a
+//! label, and the command line compares the labels.
 
 use crate::disk::small_files;
 use crate::random_id::random_id;
@@ -14,15 +14,14 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// No `mount` leads here: a path cannot begin with `@`, nor an encoded namespace with `.`.
+/// The marker's file name. No `mount` maps to it: no path begins with `@`, and no encoded namespace with `.`.
 const MARKER: &str = "@.holdfast-id";
-/// Hexadecimal digits of an id.
 const ID_DIGITS: usize = 32;
-/// Time between two reads of a marker that another drone has created and not yet written.
+/// Interval between reads of a marker that another drone has created but not yet written.
 const REREAD_EVERY: Duration = Duration::from_millis(20);
 
-/// The base without links in it, and the id of its storage. Fails if the base is no directory. It is never created: it may be on
-/// a network file system that is not mounted. Returns within `wait` even if the file system hangs.
+/// Returns the canonical base and its storage id within `wait`, even if the file system hangs. Fails if the
+/// base is not a directory. Never creates it, since it may be an unmounted network file system.
 pub fn examine(base: &Path, wait: Duration) -> io::Result<(PathBuf, io::Result<String>)> {
     let (given, reread_until) = (base.to_owned(), Instant::now() + wait / 2);
     let examined = within(wait, move || {
@@ -36,12 +35,12 @@ pub fn examine(base: &Path, wait: Duration) -> io::Result<(PathBuf, io::Result<S
     examined.unwrap_or_else(|e| Ok((base.to_owned(), Err(e))))
 }
 
-/// The value of the drone's label.
+/// Formats the storage id, or the error from reading it, as the drone's label.
 pub fn label(id: io::Result<String>) -> String {
     id.unwrap_or_else(|e| format!("{MOUNT_BASE_UNKNOWN}{e}"))
 }
 
-/// Does `work` on a thread that is left behind if it takes longer than `wait`.
+/// Runs `work` on a new thread, which is abandoned if it takes longer than `wait`.
 pub(crate) fn within<T: Send + 'static>(
     wait: Duration,
     work: impl FnOnce() -> T + Send + 'static,
@@ -55,7 +54,7 @@ pub(crate) fn within<T: Send + 'static>(
 fn id(marker: &Path, reread_until: Instant) -> io::Result<String> {
     let created = File::create_new(marker).and_then(|mut file| {
         let written = file.write_all(format!("{}\n", random_id()).as_bytes()).and_then(|()| file.sync_all());
-        // An empty marker would stay empty.
+        // Remove the marker if the write fails, or it would stay empty forever.
         written.inspect_err(|_| drop(fs::remove_file(marker)))
     });
     loop {

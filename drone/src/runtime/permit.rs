@@ -7,12 +7,12 @@
 //!   permit.device   a link to /dev/null, as a device      removed
 //! ```
 //!
-//! The mount stops a start that is already under way: see `holdfast_guard`. But `docker cp` fails while the source of any
-//! mount is missing, so once the guard's only start request has succeeded, the device takes over. Docker looks for
-//! devices at the beginning of every start, and at no other time.
+//! The mount blocks a start that is already under way: see `holdfast_guard`. But `docker cp` fails while any
+//! mount's source is missing, so after the guard's one start request has succeeded, the missing device blocks
+//! starts instead. Docker checks devices only at the beginning of each start.
 //!
-//! Podman resolves devices when it creates a container, so a missing one stops no start. With any engine but Docker,
-//! `permit.mount` therefore stays a dangling link.
+//! Podman resolves devices when it creates a container, so a missing device blocks no start. With any engine
+//! but Docker, `permit.mount` therefore stays a dangling link.
 
 use bollard::models::DeviceMapping;
 use std::fs::{self, File};
@@ -23,15 +23,13 @@ use std::path::{Path, PathBuf};
 const PERMIT: &str = "permit";
 const MOUNT: &str = "permit.mount";
 const DEVICE: &str = "permit.device";
-/// Every container has this device anyway.
+/// The permit's device, harmless because every container has it anyway.
 const NULL: &str = "/dev/null";
 
-/// The permit in a backend's directory.
 pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join(PERMIT)
 }
 
-/// The source of the mount.
 pub(super) fn mount(dir: &Path) -> PathBuf {
     dir.join(MOUNT)
 }
@@ -50,10 +48,10 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
     symlink(NULL, dir.join(DEVICE))
 }
 
-/// Lets `docker cp` work. Call it only after the guard has reported that the container started.
+/// Enables `docker cp`. Call this only after the guard has reported that the container started.
 pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     match fs::remove_file(permit.with_file_name(DEVICE)) {
-        // An earlier drone has done this, or has created the container without the device.
+        // An earlier drone has already done this, or created the container without the device.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         removed => removed?,
     }
@@ -62,7 +60,7 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     File::create(mount).map(drop)
 }
 
-/// Undoes [`allow_copying`], which version 0.3 did with every engine. Its ended containers may still exist.
+/// Undoes [`allow_copying`], which release 0.3 did with every engine. Its exited containers may still exist.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     match fs::symlink_metadata(mount(dir)) {
         Ok(source) if source.is_file() => fs::remove_file(mount(dir)),
@@ -71,7 +69,7 @@ pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// From now on no one can start the container. Its permit may have been removed before.
+/// Removes the permit if it exists, so that the container can never be started again.
 pub(super) async fn remove(permit: &Path) -> io::Result<()> {
     match tokio::fs::remove_file(permit).await {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),

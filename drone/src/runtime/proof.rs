@@ -1,4 +1,4 @@
-//! Checks the [`Proof`] that the evidence about a backend allows, once its guard is gone.
+//! Proves from a backend's evidence that it has ended, once its guard is gone. See [`Proof`].
 
 use super::evidence::evidence;
 use super::leftovers::hunt_down;
@@ -13,8 +13,9 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Says what is left of a backend, after killing its container if it has one. Call it once nothing holds the lock on the guard's
-/// log. `asks_engine`: the caller also removes whatever container the engine has of the backend.
+/// Kills the backend's container, if any, and returns whether anything may be left. Call this once the
+/// guard's log is unlocked. `asks_engine` means that the caller also removes the backend's containers via the
+/// engine.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
     let read_dirs = dirs.clone();
     let id = backend.to_owned();
@@ -23,8 +24,8 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
     let evidence = evidence.inspect_err(|e| warn!(backend, "its directory cannot be read: {e}"));
     match evidence.unwrap_or_default().proof() {
         Proof::InitExited => {
-            // An init releases the lock just before the kernel kills its namespace. A scan waits for an init that is exiting,
-            // but cannot see it from another PID namespace or as another user.
+            // Wait for the kernel: an init releases the lock just before its namespace is killed, and a scan
+            // cannot see it from another PID namespace or as another user.
             tokio::time::sleep(Duration::from_millis(KILL_MS_MAX)).await;
             Left::Nothing
         }

@@ -1,4 +1,4 @@
-//! Wraps a runtime so that a backend whose task has panicked is ended, and not renewed forever.
+//! Wraps a runtime so that a backend whose task panics is killed instead of being renewed forever.
 
 use super::command::{CommandStreams, RunningCommand};
 use super::watcher::tell;
@@ -16,10 +16,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tracing::error;
 
-/// Time between two attempts to end what a failed task has left.
+/// Pause between attempts to kill the backend of a panicked task.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// A runtime that ends a backend whose task has panicked.
 pub struct Supervised {
     inner: Arc<dyn Runtime>,
 }
@@ -29,7 +28,8 @@ impl Supervised {
         Self { inner }
     }
 
-    /// Runs a backend's task. After a panic, ends the backend by [`Runtime::end_left`], and reports that.
+    /// Runs a backend's task. If it panics, kills the backend with [`Runtime::end_left`] and reports a
+    /// failure.
     fn supervise(
         &self,
         id: String,
@@ -58,7 +58,7 @@ impl Supervised {
     }
 }
 
-/// What comes of it; nothing after a panic. What it holds is dropped then, and not used again.
+/// Returns the future's output, or `None` if it panics. Its state is then dropped and never reused.
 async fn survives<T>(future: impl Future<Output = T>) -> Option<T> {
     AssertUnwindSafe(future).catch_unwind().await.ok()
 }

@@ -6,20 +6,20 @@ use nix::fcntl::{FcntlArg, fcntl};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::{fs, io};
 
-/// Backspace in both of its codes, Ctrl-U and Ctrl-W.
+/// The keys that erase input: both codes of Backspace, Ctrl-U and Ctrl-W.
 pub(super) const ERASE_KEYS: [u8; 4] = [0x7f, 0x08, 0x15, 0x17];
 /// The field of `/proc/PID/stat` with the device number of the controlling terminal.
 const TERMINAL_DEVICE: usize = 7;
 
 pub(super) fn resize(terminal: &OwnedFd, TerminalSize { columns, rows }: TerminalSize) {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: an open descriptor, and the struct that this request reads.
+    // SAFETY: the descriptor is open, and `size` is the struct that this request reads.
     unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) };
 }
 
-/// Makes the kernel's line editing aware of UTF-8, if the terminal is using it.
+/// Sets `IUTF8` if the terminal is in canonical mode, so that erasing removes whole UTF-8 characters.
 pub(super) fn erase_whole_characters(terminal: &impl AsRawFd) {
-    // SAFETY: an open descriptor, and a struct of integers that the first call fills.
+    // SAFETY: the descriptor is open, and `modes` is a struct of integers that the first call fills.
     unsafe {
         let mut modes: libc::termios = std::mem::zeroed();
         if libc::tcgetattr(terminal.as_raw_fd(), &raw mut modes) == 0
@@ -32,8 +32,8 @@ pub(super) fn erase_whole_characters(terminal: &impl AsRawFd) {
     }
 }
 
-/// Duplicates the non-blocking master of a container's command from the command's parent, the engine's shim.
-/// That takes Linux 5.6 and `CAP_SYS_PTRACE`.
+/// Duplicates the non-blocking terminal master of a container's command from its parent, the engine's shim.
+/// Needs Linux 5.6 and `CAP_SYS_PTRACE`.
 pub(super) fn master_of(pid: i32) -> io::Result<OwnedFd> {
     let missing = || io::Error::other("the command has exited, or its parent does not hold its terminal");
     let stat = processes::read(pid, "stat")?.ok_or_else(missing)?;
@@ -47,7 +47,7 @@ pub(super) fn master_of(pid: i32) -> io::Result<OwnedFd> {
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|fd| is_wanted(format!("/proc/{shim}/fdinfo/{fd}")))
         .collect();
-    // Each container numbers its own terminals, so a shim of several containers could have several matches.
+    // Require a unique match: containers number their terminals separately, and may share a shim.
     let [theirs] = masters[..] else { return Err(missing()) };
     // SAFETY: the call takes integers, and returns a new descriptor, which no one else owns, or -1.
     let master = unsafe {

@@ -1,4 +1,4 @@
-//! Starts a backend once its namespace has a permit of the throttle.
+//! Throttles the starts of backends, by namespace.
 
 use super::watcher::{acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime};
@@ -7,7 +7,7 @@ use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// As [`Runtime::run`]. The wait is bounded, since no start holds its permit for long.
+/// Like [`Runtime::run`], but first waits for a start permit. No start holds its permit for long.
 pub(crate) async fn run_throttled(
     runtime: Arc<dyn Runtime>,
     clock: DroneClock,

@@ -1,9 +1,9 @@
 //! Starts a program without copying the drone's memory, and without waiting for the disk.
 //!
 //! A fork copies the drone's page tables and then each page that the drone writes, so its cost grows with the
-//! number of backends. `posix_spawn` shares the memory instead, but blocks until the exec, which a hanging
-//! disk can delay forever while the caller holds locks that renewals need. So a thread of its own does that
-//! wait, and the caller continues as soon as the child has closed the drone's descriptors.
+//! number of backends. `posix_spawn` shares memory but blocks until the exec, which a hung disk can delay
+//! forever while the caller holds locks that renewals need. Here a dedicated thread waits for the exec, and
+//! the caller continues as soon as the child has closed the drone's descriptors.
 
 use nix::sched::{CloneFlags, clone};
 use nix::sys::signal::SigSet;
@@ -19,7 +19,7 @@ const FIRST_OTHER: RawFd = libc::STDERR_FILENO + 1;
 
 /// Passes the result to the caller without a lock, since the child can be killed at any point.
 struct SpawnResult {
-    /// The child's process id, or a negated error number. It is 0 until one of them is known.
+    /// The child's pid or a negated errno, and 0 until either is known.
     value: AtomicI32,
     caller: Thread,
 }
@@ -73,7 +73,7 @@ pub(super) unsafe fn spawn(
         });
         let mut stack = vec![0; STACK_BYTES];
         let flags = CloneFlags::CLONE_VM | CloneFlags::CLONE_VFORK;
-        // The child must not run the drone's signal handlers.
+        // Block all signals, so that the child cannot run the drone's handlers.
         let blocked = SigSet::all().thread_block();
         // SAFETY: this thread is suspended for as long as the child uses its closure, `stack` and `errno`.
         shared.set(blocked.and_then(|()| unsafe { clone(child, &mut stack, flags, Some(libc::SIGCHLD)) }));
@@ -81,14 +81,14 @@ pub(super) unsafe fn spawn(
     result.wait()
 }
 
-/// Returns false before Linux 5.9, where only the exec closes them.
+/// Closes all descriptors but the standard ones and `kept`. Returns false before Linux 5.9.
 ///
 /// # Safety
 ///
-/// The caller must use no descriptor again but the standard ones and `kept`.
+/// The caller must not use any of the closed descriptors afterwards.
 unsafe fn close_others(kept: Option<RawFd>) -> bool {
     let kept = kept.unwrap_or(libc::STDERR_FILENO);
-    // SAFETY: integers alone. The first call fails without effect if its range is empty.
+    // SAFETY: the calls take only integers. The first fails without effect if its range is empty.
     unsafe {
         libc::syscall(libc::SYS_close_range, FIRST_OTHER, kept - 1, 0u32);
         libc::syscall(libc::SYS_close_range, kept + 1, u32::MAX, 0u32) == 0

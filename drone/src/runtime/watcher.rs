@@ -1,5 +1,5 @@
-//! The drone's watch over one guard: passes on what the guard reports and what the drone wants, and kills a guard that does
-//! not kill in time. What a dead guard has left is ended by the runtime, which knows what the guard held.
+//! Supervises one guard: forwards its reports and the desired state, and kills it if it is too slow to kill
+//! its backend. The runtime cleans up after a dead guard.
 
 use super::guard_process::{Guard, GuardProcess, send_part};
 use holdfast_agent::{Desired, DroneClock, Observation};
@@ -13,34 +13,33 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// A guard that has not finished a kill within this time, or half of the time allowed for it, is killed
-/// itself, which ends the backend too.
+/// Upper bound of [`kill_timeout`]. A guard that exceeds it is killed, which kills its backend too.
 const GUARD_TIMEOUT_MAX: Duration = Duration::from_secs(1);
 
-/// Why a backend ended whose guard did not live to see its end.
+/// The failure message of a backend whose guard died before it.
 pub(super) const GUARD_DIED: &str = "its guard process was killed, which ends the backend";
 
-/// How long a guard that was told to kill is waited for.
+/// Returns how long a guard may take to kill its backend, given the `kill_ms` allowed in total.
 fn kill_timeout(kill_ms: u64) -> Duration {
     GUARD_TIMEOUT_MAX.min(Duration::from_millis(kill_ms) / 2)
 }
 
-/// What a guard holds: processes or a container.
+/// The runtime's view of a guard's backend: processes or a container.
 pub(super) trait Held {
     /// Handles a guard's report. The result, if any, is forwarded before the report's own observation.
     fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation>;
 
-    /// The main process, if its end can be seen without the guard.
+    /// Returns a pidfd of the main process, if its exit can be observed without the guard.
     fn main_process(&self) -> Option<&AsyncFd<OwnedFd>> {
         None
     }
 }
 
-/// What a guard had said when it ended.
+/// The facts that a guard had reported by the time it exited.
 pub(super) struct Ended {
-    /// Nothing of the backend is left.
+    /// All the backend's processes are gone.
     pub(super) gone: bool,
-    /// The backend's main process has ended.
+    /// The backend's main process has exited.
     pub(super) exited: bool,
 }
 
@@ -51,7 +50,7 @@ pub(super) struct Watcher<'a> {
 }
 
 impl Watcher<'_> {
-    /// Watches a guard until it has ended. `told` is what it knows already.
+    /// Supervises a guard until it exits. `told` is the desired state that the guard already has.
     pub(super) async fn watch(
         &self,
         guard: Guard,
@@ -63,13 +62,13 @@ impl Watcher<'_> {
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
-        // `told` is not in `unsent` yet. Only the latest counts, so a stuck guard delays nothing.
+        // True while `told` is not yet in `unsent`. Updates coalesce, so a stuck guard causes no backlog.
         let mut is_newer = false;
-        // The end of the sender does not make the backend end: its guard continues without this drone.
+        // A dropped sender does not end the backend, whose guard continues without this drone.
         let mut sender_lives = true;
         let mut has_timed_out = false;
-        // The main process has ended, and its guard has still to say so. A guard that is stopped reaps no process, and so
-        // keeps even the namespace's init from ending.
+        // Track the main process directly: a stopped guard reaps nothing, which keeps even the init from
+        // exiting.
         let mut main_has_ended = false;
         let kill_timer = sleep(kill_timeout(told.kill_ms));
         tokio::pin!(kill_timer);
@@ -123,11 +122,11 @@ impl Watcher<'_> {
         }
         if !said.gone {
             warn!(backend = self.backend, "the guard has died: ending what is left of the backend");
-            // It may be stopped, or have closed its output: it must not start anything any more.
+            // Kill the guard, which may only be stopped or have closed its output, so that it starts nothing.
             self.kill(&process);
         } else {
-            // It has only its files left to write, and closes its output then. The key need not wait for a
-            // disk that hangs, nor for the guard's exit, in which the kernel frees the backend's sandbox.
+            // The guard closes its output after writing its files. Do not delay the key's release for a hung
+            // disk, or for the guard's exit, in which the kernel tears down the sandbox.
             tokio::select! {
                 _ = process.handle().ended() => {}
                 _ = lines.next_line() => {}
@@ -183,7 +182,7 @@ impl Watcher<'_> {
     }
 }
 
-/// Waits until a process has ended; forever if there is none.
+/// Waits until `process` exits, or forever if it is `None`.
 async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
     match process {
         Some(process) if process.readable().await.is_ok() => {}
@@ -191,7 +190,7 @@ async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
     }
 }
 
-/// The acknowledgement of these deadlines, while the backend has no guard to give one.
+/// Builds the acknowledgement of `desired`'s deadlines for a backend that has no guard yet.
 pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
     Observation::Holds(desired.update(clock).hard_boot_ms)
 }
@@ -209,7 +208,7 @@ pub(crate) async fn acknowledge_renewals(
     std::future::pending().await
 }
 
-/// Waits until an end is desired; forever if no one can ask for one any more.
+/// Waits until termination is requested, or forever if the sender is dropped.
 pub(crate) async fn end_desired(mut desired: watch::Receiver<Desired>) {
     if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
         std::future::pending::<()>().await;
@@ -217,7 +216,7 @@ pub(crate) async fn end_desired(mut desired: watch::Receiver<Desired>) {
 }
 
 pub(crate) async fn tell(observations: &mpsc::Sender<Observation>, observation: Observation) {
-    // Without a listener the drone is ending; the guard continues.
+    // The send fails only if the drone is exiting, and the guard then continues alone.
     let _ = observations.send(observation).await;
 }
 

@@ -1,4 +1,4 @@
-//! The session with a controller: a WebSocket that is found again when it is lost.
+//! The session with a controller: a WebSocket that reconnects when it is lost.
 //!
 //! ```text
 //!   agent ──MessageFromDrone──▶ [queue] ──▶ writer ──▶ controller (the leader, if it can be reached)
@@ -6,9 +6,10 @@
 //!     └──────SessionEvent─────────────────── reader ◀────────┘
 //! ```
 //!
-//! The drone leaves a controller that closes the socket, is silent, or leaves renewals unanswered, and then avoids it. It also
-//! moves from a follower to the leader, unless it avoids the leader or cannot reach it. In a move it uses the old session until
-//! the new one is open: if the whole cluster is slow, the response that a short lease needs is about to arrive there.
+//! The drone leaves and then avoids a controller that closes the socket, is silent, or does not answer
+//! renewals. It also moves from a follower to the leader, unless that is avoided or unreachable. The old
+//! session stays in use until the new one is open: if the whole cluster is slow, an urgent response may be
+//! about to arrive on it.
 
 pub mod test_port;
 mod writer;
@@ -41,41 +42,40 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use writer::{Backlog, Writer};
 
-/// Longest time between two questions whether another controller leads.
+/// Maximum interval between checks for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// How often per timeout the session checks whether a renewal is overdue.
 const RENEWAL_CHECKS: u32 = 6;
-/// Shortest wait for a new session. A controller may register it for 1.8 s, which would replace any other.
+/// Minimum timeout for opening a session. A controller may still register it after 1.8 s, replacing any
+/// other.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// Pauses between attempts to open a session.
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
-/// After a session that lived this long the next pause is the shortest again.
+/// A session that lasts this long resets the reconnect backoff.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Most queued messages to the controller. On overflow the session is replaced, so no session has a gap.
+/// Capacity of the queue to the controller. On overflow the session is replaced, so none has a gap.
 const QUEUE_MAX: usize = 32_768;
-/// Largest message, in bytes: a spawn holds an executable of at most [`BODY_BYTES_MAX`], and more around it.
+/// Maximum message size: a spawn holds an executable of up to [`BODY_BYTES_MAX`], plus other fields.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 
-/// Who connects.
+/// The identity that the drone presents in its handshake.
 #[derive(Debug, Clone)]
 pub struct Identity {
     pub name: String,
     pub cluster: String,
     pub pool: String,
-    /// What it offers to backends.
+    /// The drone's labels and its limit on backends.
     pub offer: Offer,
-    /// Random, one for each start of the process.
+    /// A random id of this run of the process.
     pub incarnation: String,
     /// Identifies the data directory (`data_id.rs`).
     pub data_id: String,
 }
 
-/// Time between two heartbeats.
+/// Returns the heartbeat interval for a lease that is renewed every `renew_ms`.
 pub fn heartbeat_interval(renew_ms: Option<u64>) -> Duration {
     Duration::from_millis(renew_ms.map_or(HEARTBEAT_MS_MAX, heartbeat_ms))
 }
 
-/// How a session ended.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("{0}")]
@@ -88,25 +88,24 @@ enum End {
     Stopping,
 }
 
-/// A socket whose handshake was answered.
+/// A socket that has completed its handshake.
 struct Opened {
     url: String,
     socket: Socket,
     handshake: ControllerHandshake,
-    /// Has seen the condition that the drone's handshake had.
+    /// The drone's condition, with the value that was sent in the handshake marked as seen.
     condition: watch::Receiver<DroneCondition>,
 }
 
-/// What the session needs to know of the backends. The event loop publishes it after each step.
+/// A summary of the drone's backends for the session, published by the event loop after each step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holdings {
-    /// The least time that any key leaves for a renewal. The session fits its timeouts to it.
+    /// The shortest renewal window of any key. The session scales its timeouts to it.
     pub renewal_room_ms: Option<u64>,
-    /// Offered in the next handshake, so that the session can begin without a list.
+    /// The digest of the backends, sent in the next handshake so that the session can skip listing them.
     pub digest: Option<BackendsDigest>,
 }
 
-/// The session task.
 pub struct Session {
     identity: Identity,
     clock: DroneClock,
@@ -115,20 +114,21 @@ pub struct Session {
     /// The number of the latest session.
     session: u64,
     renewal_wait: Mutex<RenewalWait>,
-    /// The latest timeout for opening a session that has passed since one was opened.
+    /// The last open timeout that expired, which the next attempt doubles. Reset once a session opens.
     timed_out_after: Mutex<Duration>,
     holdings: watch::Receiver<Holdings>,
     condition: watch::Receiver<DroneCondition>,
-    /// The backends' address, until a controller has named its routed ports. No session resumes before that.
+    /// The backends' IP, until a controller has reported its routed ports. No session is resumed before then.
     asks_ports_at: Mutex<Option<IpAddr>>,
-    /// Set if the drone needs the cluster's addresses, for isolated backends.
+    /// Publishes the cluster's addresses, if the drone needs them for isolated backends.
     addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
     test_port: Option<mpsc::Sender<TestPortRequest>>,
     files: Option<Arc<FilesKeeper>>,
 }
 
 impl Session {
-    /// Sends events to `inputs`. With `ip`, it requests the ports there to which proxies may still route.
+    /// Creates a session that sends events to `inputs`. With `ip`, it requests the routed ports at that
+    /// address.
     pub fn new(
         identity: Identity,
         ip: Option<IpAddr>,
@@ -154,23 +154,23 @@ impl Session {
         }
     }
 
-    /// Also reports the results of the drone's own checks.
+    /// Also reports the results of the drone's health checks.
     pub(crate) fn with_condition(self, condition: watch::Receiver<DroneCondition>) -> Self {
         Self { condition, ..self }
     }
 
-    /// Also asks for the cluster's addresses, and publishes them there.
+    /// Also requests the cluster's addresses, and publishes them to `addresses`.
     pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<Option<ClusterAddresses>>>) -> Self {
         Self { addresses, ..self }
     }
 
-    /// Also passes on the controllers' requests for a test port.
+    /// Also forwards the controllers' requests for a test port.
     pub(crate) fn with_test_port(self, test_port: mpsc::Sender<TestPortRequest>) -> Self {
         Self { test_port: Some(test_port), ..self }
     }
 
-    /// Passes jobs and replies about files straight to their keeper. Each saved write has one of each, and
-    /// the way through the event loop would cost two thread switches and a step of the agent.
+    /// Passes jobs and replies about files straight to the keeper. Each saved write needs one of each, and
+    /// going through the event loop would cost two thread switches and a step of the agent.
     pub(crate) fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
     }
@@ -183,7 +183,7 @@ impl Session {
         Duration::from_millis(RenewalWait::first_timeout_ms(self.room_ms()))
     }
 
-    /// Keeps a session until `stop`.
+    /// Maintains a session, reconnecting as needed, until `stop` is cancelled.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut backoff = BACKOFF;
         while !stop.is_cancelled() {
@@ -209,7 +209,7 @@ impl Session {
                         );
                         backoff.skip_to_max();
                     }
-                    // Every other controller would say the same.
+                    // Do not avoid this controller, since every other one would refuse too.
                     End::Socket(SocketError::Closed {
                         code: CLOSE_DECLARED_LOST | CLOSE_BAD_MESSAGE,
                         ..
@@ -244,13 +244,13 @@ impl Session {
         }
     }
 
-    /// Serves this session and those that the drone moves to. Returns where and how the last one ended.
+    /// Serves this session and any that the drone moves to. Returns the last one's URL and why it ended.
     async fn keep(&mut self, mut opened: Opened, stop: &CancellationToken) -> (String, End) {
         loop {
             let Opened { url, mut socket, handshake, condition } = opened;
             info!(controller = url, name = handshake.name, resumed = handshake.resumed, "connected");
             let heartbeat_every = heartbeat_interval(handshake.lease.map(|lease| lease.renew_ms));
-            // Before the agent hears of it, so that acquisitions can count from it.
+            // Send a heartbeat before notifying the agent, since the deadlines of new keys count from it.
             if let Err(error) = send(&mut socket, self.heartbeat()).await {
                 return (url, error.into());
             }
@@ -280,7 +280,7 @@ impl Session {
             let (latest_probe, probes) = watch::channel(0);
             let probing = self.discovery.serve_probes(&url, probes, |found| {
                 if let Some(replies) = replies.upgrade() {
-                    // The controller reports a missing reply.
+                    // If the queue is full, the controller reports the missing reply.
                     let _ = replies.try_send(MessageFromDrone::Reach(found));
                 }
             });
@@ -301,12 +301,12 @@ impl Session {
         }
     }
 
-    /// False if the agent is gone.
+    /// Sends an event to the event loop. Returns false if the loop has exited.
     async fn tell(&self, event: SessionEvent) -> bool {
         self.inputs.send(Event::Session(event)).await.is_ok()
     }
 
-    /// Runs `talk`, the session at `url`, until a better one is open, or none is left.
+    /// Runs `talk`, the session at `url`, until it ends or a session with a better controller is open.
     async fn until_moved(
         &self,
         url: String,
@@ -321,7 +321,7 @@ impl Session {
                 leader = self.watch_leader(&url) => (leader, true),
                 other = sleep(pause).then(|()| self.watch_renewals(&url)) => (other, false),
             };
-            // A session that works is not given up for one whose path drops large packets.
+            // Leave a working session only if the new path also passes large packets.
             let opening = self.open(&other, is_optional);
             tokio::pin!(opening);
             let error = tokio::select! {
@@ -331,7 +331,7 @@ impl Session {
                 },
                 end = &mut talk => return match end {
                     End::Stopping => Err((url, end)),
-                    // The registration of the new session ends the old one.
+                    // Registering the new session closes the old one, so wait for the open to finish.
                     _ => opening.await.map_err(|error| (other.clone(), error.into())),
                 },
             };
@@ -341,7 +341,7 @@ impl Session {
         }
     }
 
-    /// Opens a session. A short lease cannot wait for the socket's own timeouts, but a slow link must not fail for ever.
+    /// Opens a session. The timeout fits the shortest lease, and doubles after each expiry for slow links.
     async fn open(&self, url: &str, needs_large_packets: bool) -> Result<Opened, SocketError> {
         let ip = self.asks_ports_at.lock().map(|ip| format!("&ip={ip}")).unwrap_or_default();
         let socket = format!("drone-socket?pool={}{ip}", percent_encoded(&self.identity.pool));
@@ -415,7 +415,8 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // The queue is ordered, so the ports precede any spawn of a later session.
+                    // The event queue is ordered, so these ports are handled before any spawn of a later
+                    // session.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
@@ -425,7 +426,7 @@ impl Session {
                 }
                 Ok(MessageToDrone::OpenTestPort { id }) => {
                     if let Some(test_port) = &self.test_port {
-                        // The controller reports a missing reply.
+                        // If the queue is full, the controller reports the missing reply.
                         let _ = test_port.try_send(TestPortRequest { id, replies: replies.clone() });
                     }
                 }
@@ -453,8 +454,8 @@ impl Session {
                         return End::Stopping;
                     }
                 }
-                // A newer controller may say what this drone does not know yet. The error's own text may
-                // quote a secret.
+                // Skip unknown messages from newer controllers. Omit the error's text, which may quote a
+                // secret.
                 Err(e) => warn!(
                     "a message that is not understood: {:?} error at column {}",
                     e.classify(),
@@ -464,10 +465,10 @@ impl Session {
         }
     }
 
-    /// Returns the leader, once that is another controller.
+    /// Waits until a controller other than `url` leads, and returns its URL.
     async fn watch_leader(&self, url: &str) -> String {
         loop {
-            // Drones that lost their sessions together must not all move together.
+            // Add jitter, so that drones that lost their sessions together do not all move at once.
             sleep(jittered(LEADER_CHECK_INTERVAL, rand::random())).await;
             if let Some(leader) = self.discovery.better_than(url).await {
                 info!(controller = url, "{leader} leads now");
@@ -476,17 +477,17 @@ impl Session {
         }
     }
 
-    /// Returns another controller to try, once a renewal is overdue.
+    /// Waits until a renewal is overdue, and returns another controller to try.
     async fn watch_renewals(&self, url: &str) -> String {
         let is_overdue = || self.renewal_wait.lock().is_overdue(self.clock.now_ms(), self.room_ms());
         loop {
             sleep(self.first_timeout() / RENEWAL_CHECKS).await;
             if self.room_ms().is_none() {
-                // No key waits for a response.
+                // Without keys, no renewal can be outstanding.
                 *self.renewal_wait.lock() = RenewalWait::default();
             }
             self.discovery.set_fallback_timeout(self.first_timeout());
-            // The response may arrive during the search.
+            // Check again after the search, during which the response may have arrived.
             if is_overdue()
                 && let Some(other) = self.discovery.alternative_to(url).await
                 && is_overdue()

@@ -1,4 +1,4 @@
-//! A port that proxies reach like a backend's, and that is open only while they test that path.
+//! A temporary port with which proxies test their network path to this drone's backends.
 
 use crate::isolation::{Attached, Isolation};
 use crate::resources::ports::{Ports, own_ip, wildcard_like};
@@ -34,13 +34,13 @@ pub struct TestPortRequest {
 impl TestPortRequest {
     fn reply(self, body: Result<SocketAddr, String>) {
         if let Some(replies) = self.replies.upgrade() {
-            // The controller reports a missing reply.
+            // If the queue is full, the controller reports the missing reply.
             let _ = replies.try_send(MessageFromDrone::TestPort(Numbered { id: self.id, body }));
         }
     }
 }
 
-/// Starts the task that serves the requests. `isolation` is that of new backends.
+/// Starts the task that serves test port requests. `isolation` must be the same as for new backends.
 pub fn start(ip: IpAddr, isolation: Option<Isolation>) -> mpsc::Sender<TestPortRequest> {
     let (sender, mut requests) = mpsc::channel::<TestPortRequest>(REQUESTS_MAX);
     tokio::spawn(async move {
@@ -99,7 +99,7 @@ impl TestPort {
                     Ok((stream, _)) => exchanges.push(timeout(EXCHANGE_TIMEOUT, exchange(stream))),
                     Err(_) => sleep(ACCEPT_RETRY).await,
                 },
-                // The proxy reports an error.
+                // Ignore the result, since the proxy reports any error.
                 Some(_) = exchanges.next() => {}
             }
         }

@@ -1,7 +1,7 @@
-//! What the drone sends in a session, and in which order.
+//! Writes the drone's messages to the session, by priority.
 //!
-//! Renewals and heartbeats are sent at once. Reports, acknowledgements and lists wait for the window, in order. Output and usage
-//! figures are sent only while nothing else waits.
+//! Renewals and heartbeats are sent at once. Reports, acknowledgements and lists are sent in order as the
+//! send window allows. Output and usage metrics are sent only while nothing else is queued.
 
 use super::{End, QUEUE_MAX};
 use futures::SinkExt;
@@ -23,11 +23,9 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-/// Time between two pings, if nothing else is sent.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for the socket to close when the drone stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Messages that are taken for one flush.
+/// Maximum number of messages per flush.
 const FLUSH_MAX: usize = 64;
 
 pub(super) struct Writer<'a> {
@@ -73,7 +71,7 @@ impl Writer<'_> {
                 }
                 _ = pings.tick() => backlog.queue.ping(),
                 () = stop.cancelled() => {
-                    // The agent's last messages include the states that it has held back.
+                    // Flush the agent's last messages, which include the states that it was holding back.
                     std::iter::from_fn(|| self.messages.try_recv().ok()).for_each(|message| backlog.push(message));
                     let rest = backlog.frames(SendQueue::next_regardless);
                     let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;
@@ -87,14 +85,14 @@ impl Writer<'_> {
     }
 }
 
-/// What is not sent yet.
+/// The messages that have not been sent yet.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     urgent: Vec<Message>,
     queue: SendQueue,
-    /// The latest figures of each backend. On a slow link newer ones replace them.
+    /// The latest unsent metrics of each backend. On a slow link, newer ones replace them.
     usage: BTreeMap<String, Value>,
-    /// The backend whose figures were sent last, so that each gets its turn.
+    /// The backend whose metrics were sent last, for round-robin order.
     last_usage: String,
 }
 
@@ -106,7 +104,7 @@ impl Backlog {
     fn push(&mut self, message: MessageFromDrone) {
         let now = Instant::now();
         match message {
-            // The agent asks again.
+            // Drop a renewal request while the link is jammed. The agent retries it.
             MessageFromDrone::RenewKeys(_) if self.queue.is_jammed(now) => {}
             MessageFromDrone::Heartbeat(_)
             | MessageFromDrone::RenewKey(_)
@@ -121,7 +119,8 @@ impl Backlog {
             | MessageFromDrone::BackendReport(BackendReport { ref event, .. })
                 if event.state.status() == BackendStatus::Terminated =>
             {
-                // The controller would keep figures that arrive after this report.
+                // Drop unsent metrics, since the controller would keep any that arrive after the final
+                // report.
                 self.usage.remove(&event.backend_id);
                 self.enqueue(message);
             }
@@ -130,7 +129,7 @@ impl Backlog {
     }
 
     fn enqueue(&mut self, mut message: MessageFromDrone) {
-        // Reports overtake saves and bulk output.
+        // Put saves and bulk output in lower-priority lanes, so that reports overtake them.
         let bulk_bytes = match &mut message {
             MessageFromDrone::FilesQuery(Numbered { body: FilesQuery::Commit(small), .. }) => {
                 Some(small.manifest.len())
@@ -144,7 +143,7 @@ impl Backlog {
         }
     }
 
-    /// Queues the figures of the next backend.
+    /// Queues the metrics of the next backend in round-robin order.
     fn queue_usage(&mut self) {
         let later = self.usage.range(self.last_usage.clone()..).find(|(id, _)| **id != self.last_usage);
         let next = later.or(self.usage.first_key_value()).map(|(id, _)| id.clone());
@@ -154,7 +153,7 @@ impl Backlog {
         }
     }
 
-    /// The urgent frames, and those that `next` takes from the queue.
+    /// Takes the urgent frames, followed by the frames that `next` yields from the queue.
     fn frames(&mut self, next: fn(&mut SendQueue, Instant) -> Option<Frame>) -> Vec<Message> {
         let now = Instant::now();
         let queued = std::iter::from_fn(|| next(&mut self.queue, now)).map(|frame| match frame {

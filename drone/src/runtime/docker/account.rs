@@ -13,11 +13,11 @@ use std::io;
 use std::sync::Arc;
 use tar::{Builder, EntryType, Header};
 
-/// What `/etc/passwd` says of users without a home.
+/// The home directories in `/etc/passwd` that mean "no home".
 const NO_HOMES: [&str; 4] = ["", "/", "/nonexistent", "/dev/null"];
 /// The home that is created for a user without one.
 const HOME: &str = "/home/backend";
-/// Images whose accounts are cached. Each takes at most 2 MiB, and usually 2 KiB.
+/// Capacity of the account cache. An entry takes at most 2 MiB, and usually 2 KiB.
 const IMAGES_MAX: usize = 64;
 
 #[derive(Debug)]
@@ -27,19 +27,19 @@ struct ImageAccounts {
     shell: &'static str,
 }
 
-/// The accounts of images by image id. The engine mounts the container for every file that is read.
+/// Caches accounts by image id, since the engine mounts the container for every file that is read.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AccountCache(Arc<Mutex<HashMap<String, Arc<ImageAccounts>>>>);
 
 impl AccountCache {
-    /// Completes the account of the user of a container that has not started.
+    /// Adds or completes the user's account in a container that has not started yet.
     pub(super) async fn complete(&self, docker: &Docker, container: &str) -> io::Result<()> {
         let found = docker.inspect_container(container, None).await.map_err(io::Error::other)?;
         let image = found.image.ok_or_else(|| io::Error::other("the engine does not name its image"))?;
         let accounts = self.of_image(docker, container, image).await?;
         let config = found.config.unwrap_or_default();
         let user = config.user.as_deref().filter(|user| !user.is_empty()).unwrap_or("0");
-        // The engine refuses to start a container with an unknown user, and says so.
+        // Leave an unknown user to the engine, which refuses to start the container and says why.
         let Some((uid, gid)) = resolve(user, &accounts.passwd, &accounts.groups) else { return Ok(()) };
         let home = config.env.iter().flatten().find_map(|variable| variable.strip_prefix("HOME="));
         let changes = accounts.changes(uid, gid, home);
@@ -75,7 +75,7 @@ impl AccountCache {
     }
 }
 
-/// What a container needs that its image lacks.
+/// The account files and home directory that must be added to a container.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct AccountChanges {
     passwd: Option<String>,
@@ -84,7 +84,7 @@ struct AccountChanges {
 }
 
 impl ImageAccounts {
-    /// `home` is the container's variable. Without one, the engine takes it from `/etc/passwd`.
+    /// Computes the changes for a user. `home` is the container's `HOME`, which defaults to `/etc/passwd`.
     fn changes(&self, uid: u32, gid: u32, home: Option<&str>) -> AccountChanges {
         let entry = self.passwd.lines().find(|line| entries(line).any(|entry| entry.1 == uid));
         let [old_home, old_shell] = [5, 6].map(|index| entry.and_then(|entry| entry.split(':').nth(index)));

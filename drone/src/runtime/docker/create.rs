@@ -1,4 +1,4 @@
-//! Makes a container, without starting it: that is its guard's.
+//! Creates containers. Starting them is left to their guards.
 
 use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
@@ -29,49 +29,43 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// Where its directory is mounted, as Plane has it.
+/// The mount point of a backend's `mount`, the same as in Plane.
 const MOUNT_TARGET: &str = "/plane-data";
-/// Where its key's files are mounted.
+/// The mount point of the key's files.
 const FILES_TARGET: &str = "/data";
-/// The host name of a container with files, which programs write into lock files. The engine resolves it.
+/// The fixed host name of containers with files, since programs write theirs into lock files.
 const FILES_HOST_NAME: &str = "holdfast";
-/// Where the socket's directory is mounted. A mount of the socket itself would miss the next drone's.
+/// The mount point of the socket's directory. Mounting only the socket would miss the next drone's rebind.
 const SOCKET_TARGET: &str = "/.holdfast";
-/// Where the permit is mounted: see the guard.
+/// The mount point of the start permit: see [`permit`].
 const PERMIT_TARGET: &str = "/.holdfast-permit";
-/// Longest time for a pull. The key is renewed meanwhile.
+/// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
-/// Files that the engine keeps of a container's output.
 const LOG_FILES_MAX: u64 = 2;
 /// The output budget is divided among this many containers, the most that a bridge network can have.
 const LOG_SHARES: u64 = 1_024;
-/// The smallest log file, in bytes.
 const LOG_BYTES_MIN: u64 = 16 * 1024;
-/// Output that waits for the disk in the engine. What has no room is dropped, and the container continues.
+/// Size of the engine's log buffer. When it is full, output is dropped instead of blocking the container.
 const LOG_BUFFER: &str = "1m";
 /// A container's CPU weight, a sixteenth of the default. The engine may put containers beside the drone's cgroup, where a few
 /// hundred busy ones would otherwise leave the drone and the guards almost no CPU time.
 const CPU_SHARES: i64 = 64;
-/// The field that asks for a disk limit.
 const DISK_LIMIT: &str = "executable.resource_limits.disk_limit_bytes";
 
-/// Why a container was not made.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CreateError {
-    /// The backend asks for what is not possible.
+    /// The request asks for something invalid or unsupported.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// The engine refused or failed.
     #[error("the engine cannot {what}: {source}")]
     Engine { what: String, source: EngineError },
     #[error("the engine did not {what} within {within:?}")]
     TooLong { what: String, within: Duration },
-    /// The drone's own files.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
 
-/// Waits for the engine for a limited time.
+/// Awaits the engine's `answer` with the timeout `within`. `what` names the action in errors.
 async fn ask<T>(
     what: &str,
     within: Duration,
@@ -91,7 +85,7 @@ pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
 }
 
-/// Makes sure that the engine has the network, and that it will not ignore the disk limit.
+/// Checks that the engine will enforce the disk limit and has the network, creating the isolated one.
 pub(super) async fn check_engine(
     docker: &Docker,
     fields: &ContainerFields,
@@ -122,7 +116,7 @@ pub(super) async fn check_engine(
     Ok(())
 }
 
-/// Makes sure that the engine can connect containers to the drone's router.
+/// Ensures that the engine has the macvlan network that connects containers to the drone's router.
 pub(super) async fn isolated_network(engine: &Engine, isolation: &Isolation) -> Result<(), CreateError> {
     let docker = usable(engine).await?;
     isolated::require_docker(engine).await?;
@@ -131,7 +125,7 @@ pub(super) async fn isolated_network(engine: &Engine, isolation: &Isolation) -> 
     ask(&what, ENGINE_MAX, macvlan::ensure(&docker, &trunk)).await
 }
 
-/// This store is the default of new installations since Docker 29.
+/// Returns true if the engine uses the containerd image store, the default for new installs of Docker 29.
 fn has_containerd_store(engine: &SystemInfo) -> bool {
     engine
         .driver_status
@@ -141,7 +135,7 @@ fn has_containerd_store(engine: &SystemInfo) -> bool {
         .any(|status| status.starts_with("io.containerd.snapshotter."))
 }
 
-/// Makes sure that the image is here, as the policy says.
+/// Pulls the image if the pull policy requires it.
 pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(), CreateError> {
     let image = fields.image.as_str();
     if fields.pull_policy != PullPolicy::Always {
@@ -172,7 +166,7 @@ pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(
     ask(&format!("pull image {image}"), PULL_MAX, pull).await
 }
 
-/// What the drone's flags set for all of its containers.
+/// Returns the settings that the drone's flags give to all its containers.
 pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerCreateBody {
     let list = |item: &str| Some(vec![item.to_owned()]);
     let mut host = HostConfig {
@@ -184,13 +178,13 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
         ..HostConfig::default()
     };
     if config.backend_user.is_some() {
-        // The image may have setuid programs, and programs with file capabilities.
+        // Block privilege escalation through the image's setuid programs and file capabilities.
         host.security_opt = list("no-new-privileges");
         host.cap_drop = list("ALL");
-        // Web servers often have this one as a file capability, and could not be executed without it.
+        // Keep `NET_BIND_SERVICE`: many web servers have it as a file capability and fail to exec without it.
         host.cap_add = list("NET_BIND_SERVICE");
     } else if config.isolate || config.isolation.is_some() {
-        // With raw sockets a container could send frames in another's name, and receive that one's traffic.
+        // With raw sockets, a container could spoof another's address and receive its traffic.
         host.cap_drop = list("NET_RAW");
     }
     ContainerCreateBody {
@@ -200,16 +194,16 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
     }
 }
 
-/// What a container sees of this machine.
+/// The host directories and the network that a container is given.
 #[derive(Default)]
 pub(super) struct Shown<'a> {
     pub(super) mount: Option<&'a Path>,
     pub(super) socket_dir: Option<&'a Path>,
-    /// Its link to the drone's router, with `--isolate-backends`.
+    /// The container's link to the drone's router, with `--isolate-backends`.
     pub(super) attached: Option<&'a Attached>,
 }
 
-/// Makes the container and returns its id. Nothing of it runs. The permit must exist.
+/// Creates the container without starting it, and returns its id. The permit must exist.
 pub(super) async fn container(
     docker: &Docker,
     owner: &Owner,
@@ -258,7 +252,7 @@ pub(super) async fn container(
             init,
             devices: Some(vec![permit::device(dir)]),
             network_mode: fields.network.clone(),
-            // Only its guard starts it, and only once.
+            // Never restart: only the guard starts the container, and only once.
             restart_policy: Some(RestartPolicy {
                 name: Some(RestartPolicyNameEnum::NO),
                 maximum_retry_count: None,
@@ -284,7 +278,7 @@ pub(super) async fn container(
     if is_isolated || fields.limits != Limits::default() {
         let inspected = ask("inspect the container", ENGINE_MAX, docker.inspect_container(&created.id, None));
         let applied = inspected.await?.host_config.unwrap_or_default();
-        // The sweep removes a refused container, which cannot start without its permit.
+        // A refused container cannot start without its permit, and the sweep removes it.
         enforcement::check(&asked, &applied, is_isolated, machine_has_swap())?;
     }
     Ok(created.id)
@@ -328,7 +322,7 @@ fn bind(source: &Path, target: &str) -> Result<Mount, CreateError> {
     })
 }
 
-/// The image's variables are below the user's, and those below ours.
+/// Builds the container's environment. Holdfast's variables override the user's, which override the image's.
 fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) -> Vec<String> {
     let mut env = fields.env.clone();
     if let Some((name, home)) = spec.home(FILES_TARGET) {
@@ -338,7 +332,7 @@ fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) 
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
     env.extend(spec.code_dir.iter().map(|_| (ENV_CODE_DIR.to_owned(), CODE_DIR.to_owned())));
     env.extend(shown.socket_dir.map(|_| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
-    // The engine's proxy turns IPv6 into IPv4. The router does not.
+    // Listen on IPv6 behind the router, which unlike the engine's proxy does not translate to IPv4.
     let host = if shown.attached.is_some() && spec.address.is_ipv6() { "::" } else { "0.0.0.0" };
     env.insert("HOST".to_owned(), host.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());
@@ -350,7 +344,7 @@ fn limited(limits: &Limits, engine: HostConfig) -> HostConfig {
         cpu_period: limits.cpu_period_us,
         cpu_quota: limits.cpu_quota_us,
         memory: limits.memory_bytes,
-        // Memory and swap together, as for a process. The engine's default is twice the memory.
+        // Limit memory plus swap, as for a process. The engine's default is twice the memory limit.
         memory_swap: limits.memory_bytes,
         ulimits: limits.cpu_time_s.map(|seconds| {
             vec![ResourcesUlimits { name: Some("cpu".to_owned()), soft: Some(seconds), hard: Some(seconds) }]

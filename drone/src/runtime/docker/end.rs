@@ -1,4 +1,4 @@
-//! Ends containers without their guards: one that has died, or was never there.
+//! Kills containers whose guard has died or was never started.
 
 use super::engine::{Engine, is_not_found};
 use crate::runtime::leftovers::hunt_down;
@@ -12,27 +12,25 @@ use tokio::task::JoinError;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-/// Longest time that the engine is waited for to say whether a container runs.
 const INSPECT_MAX: Duration = Duration::from_secs(2);
-/// Longest time that the engine is waited for at once.
+/// Timeout for one attempt to kill or remove a container.
 const REMOVE_MAX: Duration = Duration::from_secs(10);
-/// Time between two requests to the engine.
 const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why a container may be left.
+/// An error after which a container may still exist.
 #[derive(Debug, thiserror::Error)]
 pub enum EndError {
     #[error("the engine: {0}")]
     Engine(#[from] EngineError),
     #[error("the engine does not answer")]
     TooLong,
-    /// A look at the drone's own files panicked.
+    /// A task that reads the drone's own files has panicked.
     #[error("a look at the drone's own files: {0}")]
     Look(#[from] JoinError),
 }
 
-/// Kills a container, directly and through its engine, until nothing runs and its permit is gone, so that it
-/// cannot start again. Does not wait for the engine. `seen`: its processes were seen here before.
+/// Kills a container, directly and through the engine, until its processes and permit are gone. Does not wait
+/// for the engine. `seen` is true if the container's processes were visible here before.
 pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
     let by_engine = async {
         while let Err(e) = remove(engine, id).await {
@@ -49,7 +47,7 @@ pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
 
 /// Kills and removes a container. If the engine fails, the processes visible here are still killed.
 pub(super) async fn end_and_remove(engine: &Engine, id: &str, permit: Option<&Path>) -> Result<(), EndError> {
-    // Before its end is waited for: the engine knows containers that this process may not kill.
+    // Ask the engine concurrently, since it can kill containers that this process may not signal.
     let (removed, ()) = tokio::join!(remove(engine, id), async {
         if timeout(REMOVE_MAX, kill(engine, id, permit, false)).await.is_err() {
             warn!(container = id, "its processes do not end");
@@ -70,8 +68,8 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     }
 }
 
-/// Whether a container may be running although none of its processes was ever seen here: the engine says so,
-/// or it does not respond and its processes are not visible.
+/// Returns true if a container whose processes were never seen may be running: the engine says so, or the
+/// engine does not respond and its processes are not visible.
 async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     let says_running = match engine.client() {
         None => None,

@@ -1,8 +1,7 @@
-//! Whether the engine has kept a container's limits.
+//! Checks that the engine has applied a container's resource limits.
 //!
-//! An engine discards the limits that the kernel or its cgroups lack, and creates the container anyway.
-//! Docker's warnings about that are free text, and Podman sends none, so the drone compares the container
-//! with its request.
+//! An engine drops the limits that the kernel cannot enforce, and creates the container anyway. Docker warns
+//! only in free text and Podman not at all, so the drone compares the container with its request.
 
 use bollard::models::HostConfig;
 use holdfast_api::FieldError;
@@ -18,8 +17,7 @@ pub(super) fn refusal(limit: &'static str, why: impl Display) -> FieldError {
     FieldError::new(limit, format!("cannot be enforced on this drone: {why}"))
 }
 
-/// Refuses a container whose settings, `applied`, lack a limit of `asked`. Unless it `is_isolated`, its limit
-/// on processes is only the drone's precaution, and may be missing.
+/// Fails if `applied` lacks a limit of `asked`. The process limit is required only if `is_isolated`.
 pub(super) fn check(
     asked: &HostConfig,
     applied: &HostConfig,

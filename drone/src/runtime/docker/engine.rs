@@ -1,5 +1,4 @@
-//! The container engine, as far as this drone has reached it. Nothing that concerns a running backend waits for it: an
-//! engine that is away must not keep a drone from adopting what runs.
+//! The connection to the container engine. An outage must not block adoption, so running backends never wait.
 
 use super::preflight::{self, PreflightError};
 use bollard::Docker;
@@ -13,19 +12,18 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
-/// Longest time for a request to the engine, except for pulling an image.
+/// Timeout for requests to the engine, except image pulls.
 pub(super) const ENGINE_MAX: Duration = Duration::from_secs(60);
 
-/// Time between two attempts to reach the engine.
 pub(super) const REACH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What was last seen of the engine, which may be upgraded or replaced at any time.
+/// The last known state of the engine, which may be upgraded or replaced at any time.
 #[derive(Debug, Clone, Default)]
 struct Access {
     client: Option<Docker>,
-    /// Whether it is Docker, and not another engine with its API. Set together with `client`.
+    /// False for another engine with Docker's API. Set together with `client`.
     is_docker: bool,
-    /// Whether its processes can be seen here, or why not. Missing until that was checked.
+    /// `Ok` if the engine's processes are visible here. `None` until the first check.
     visible: Option<Result<(), String>>,
 }
 
@@ -37,7 +35,6 @@ pub(super) struct Engine {
 }
 
 impl Engine {
-    /// An engine that was not reached yet.
     pub(super) fn new(socket: PathBuf) -> Self {
         Self { socket, access: Arc::default() }
     }
@@ -46,17 +43,17 @@ impl Engine {
         &self.socket
     }
 
-    /// The client, if the engine was reached.
+    /// Returns the client, or `None` if the engine has not been reached yet.
     pub(super) fn client(&self) -> Option<Docker> {
         self.access.borrow().client.clone()
     }
 
-    /// The client, once the engine was reached.
+    /// Waits until the engine has been reached, and returns the client.
     pub(super) async fn reached(&self) -> Docker {
         self.wait_for(|access| access.client.clone()).await
     }
 
-    /// Whether it is Docker itself, once it was reached.
+    /// Waits until the engine has been reached, and returns true if it is Docker itself.
     pub(super) async fn is_docker(&self) -> bool {
         self.wait_for(|access| access.client.as_ref().map(|_| access.is_docker)).await
     }
@@ -68,7 +65,7 @@ impl Engine {
         visible.map(|()| client).map_err(io::Error::other)
     }
 
-    /// Whether a look that sees no process of a container means that there is none.
+    /// Returns true if the engine's processes are visible, so that an empty scan proves a container gone.
     pub(super) fn shows_processes(&self) -> bool {
         matches!(self.access.borrow().visible, Some(Ok(())))
     }
@@ -79,12 +76,12 @@ impl Engine {
             if let Some(known) = known(&changes.borrow_and_update()) {
                 return known;
             }
-            // It does not fail: the sender is here.
+            // This cannot fail, since `self` holds the sender.
             let _ = changes.changed().await;
         }
     }
 
-    /// Reaches the engine, for as long as that takes.
+    /// Connects to the engine, retrying forever.
     pub(super) async fn reach(&self) {
         while let Err(e) = self.identify().await {
             warn!("--docker-socket {}: {e}; trying again", self.socket.display());
@@ -93,10 +90,10 @@ impl Engine {
         info!(socket = %self.socket.display(), "reached the container engine");
     }
 
-    /// Asks the engine whether it is Docker.
+    /// Connects to the engine, and records whether it is Docker.
     pub(super) async fn identify(&self) -> Result<(), EngineError> {
-        // This client names no API version, like a guard. After an upgrade or a rollback, the engine may
-        // refuse a version that was negotiated before.
+        // Use no API version, like a guard: after an upgrade or rollback the engine may refuse a negotiated
+        // one.
         let client = Docker::connect_with_host(&format!("unix://{}", self.socket.display()))?;
         let client = client.with_timeout(ENGINE_MAX);
         let other = other_engine(&client.version().await?);
@@ -113,8 +110,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Checks that the engine's processes are visible. While it is away, the last result stands. Returns
-    /// false if the check should be repeated soon.
+    /// Checks that the engine's processes are visible, keeping the last result while it is unreachable.
+    /// Returns false if the check should be retried soon.
     pub(super) async fn check(&self) -> bool {
         let visible = match preflight::check(&self.socket).await {
             Ok(()) => Ok(()),
@@ -133,7 +130,7 @@ impl Engine {
     }
 }
 
-/// The name of the engine, unless it is Docker, whose first component is called "Engine".
+/// Returns the engine's name, or `None` for Docker, whose first component is called "Engine".
 fn other_engine(version: &SystemVersion) -> Option<String> {
     match version.components.iter().flatten().next() {
         Some(first) if first.name == "Engine" => None,

@@ -1,5 +1,4 @@
-//! A command in a container. The engine puts it into the container's namespaces and cgroup, and the guard
-//! supervises it there.
+//! Runs a command in a container. The engine starts it, and the container's guard supervises it.
 
 use super::engine::Engine;
 use super::exec_stream::ExecStream;
@@ -23,11 +22,11 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
 
-/// The engine announces neither the start of the process nor its exit, so both are polled.
+/// Polling intervals for a command's start and exit, since the engine announces neither.
 const START_POLL: Duration = Duration::from_millis(10);
 const EXIT_POLL_MAX: Duration = Duration::from_secs(1);
-/// The engine always watches a terminal's input for keys that detach it, and holds the first of them back
-/// until the next arrives. These replace Ctrl-P, Ctrl-Q where the drone cannot write to the terminal itself.
+/// An unlikely detach sequence. The engine always scans terminal input for one and holds back its first key,
+/// so the default (Ctrl-P, Ctrl-Q) would interfere when the drone cannot write to the terminal directly.
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-],ctrl-_,h,o,l,d,f,a,s,t";
 
 async fn inspect_until(
@@ -52,7 +51,7 @@ fn has_exited(exec: &ExecInspectResponse) -> bool {
 }
 
 async fn resize(docker: &Docker, id: &str, TerminalSize { columns, rows }: TerminalSize) {
-    // It fails if the command has exited.
+    // Ignore errors: the resize fails if the command has exited.
     let _ = docker.resize_exec(id, ResizeExecOptions { height: rows, width: columns }).await;
 }
 
@@ -64,7 +63,7 @@ async fn follow_size(docker: &Docker, id: &str, mut sizes: watch::Receiver<Termi
     std::future::pending().await
 }
 
-/// Creates the command at the engine, and returns its id.
+/// Creates the engine's exec instance, and returns its id.
 async fn create(
     docker: &Docker,
     container: &str,
@@ -93,7 +92,7 @@ async fn create(
     Ok(docker.create_exec(container, options).await?.id)
 }
 
-/// `socket` is the connection on which the engine will start the command.
+/// Has the guard supervise a command. `socket` is the connection on which the engine will start it.
 async fn supervise(
     dirs: BackendsDir,
     backend: String,
@@ -109,7 +108,7 @@ async fn supervise(
     Ok(guard)
 }
 
-/// Returns when the process has exited, or at once if it cannot be watched.
+/// Waits until process `pid` exits. Returns at once if it cannot be watched.
 async fn exit_of(pid: i32) {
     if let Ok(process) = ProcessHandle::new(pid) {
         let _ = process.ended().await;

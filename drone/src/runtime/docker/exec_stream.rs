@@ -1,7 +1,7 @@
 //! The connection on which the engine starts a command and carries its streams.
 //!
-//! bollard cannot serve here: it hides the socket, of which the guard needs a copy, and it takes a terminal's
-//! output for a frame header if that begins with a byte below 3.
+//! bollard is not used here: it hides the socket, which the guard needs a copy of, and it mistakes terminal
+//! output that begins with a byte below 3 for a frame header.
 
 use crate::runtime::command::{OutputPiece, PIECE_BYTES_MAX};
 use holdfast_api::exec::TerminalSize;
@@ -12,11 +12,11 @@ use tokio::net::UnixStream;
 use tokio::sync::{Semaphore, mpsc};
 
 const HEAD_BYTES_MAX: u64 = 16 * 1024;
-/// More than the engine and the pipes can hold of a command's output.
+/// Buffer space for output after a command's exit: more than the engine and the pipes can hold.
 const LEFT_BYTES_MAX: usize = 8 << 20;
-/// What a waiting piece counts for at least, because of its allocation.
+/// The minimum buffer space charged for a queued piece, to cover its allocation.
 const PIECE_COST_MIN: usize = 32;
-/// The first byte in the header of a frame of standard output.
+/// The stream number of standard output in a frame header.
 const STDOUT: u8 = 1;
 
 pub(super) struct ExecStream {
@@ -31,7 +31,7 @@ pub(super) struct ExecStream {
 }
 
 impl ExecStream {
-    /// Has the engine start the command with this id.
+    /// Asks the engine to start the exec instance `id`.
     pub async fn start(mut engine: UnixStream, id: &str, terminal: Option<TerminalSize>) -> io::Result<Self> {
         let size = terminal.map(|size| [size.rows, size.columns]);
         let body = json!({"Detach": false, "Tty": terminal.is_some(), "ConsoleSize": size}).to_string();
@@ -53,11 +53,11 @@ impl ExecStream {
         Ok(Self { from, is_framed: terminal.is_none(), stream: STDOUT, unread: 0, has_failed: false })
     }
 
-    /// Returns the next bytes of `self.stream`, or none at the end.
+    /// Returns the next bytes of the current stream, or an empty vector at the end.
     async fn read(&mut self) -> io::Result<Vec<u8>> {
         loop {
             let buffered = match self.from.fill_buf().await {
-                // The engine has closed the connection without reading all the input.
+                // Treat a reset as the end: the engine has closed the connection with input unread.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionReset => &[],
                 buffered => buffered?,
             };
@@ -75,8 +75,8 @@ impl ExecStream {
         }
     }
 
-    /// Passes the output on until its end. Docker discards what is unread 2 s after the command's exit, so
-    /// once `exited` completes, the rest is read into memory without waiting for the caller.
+    /// Forwards the output until it ends. Docker discards unread output 2 s after the command's exit, so once
+    /// `exited` completes, the rest is buffered in memory without backpressure.
     pub async fn pass_on(
         mut self,
         to: mpsc::Sender<OutputPiece>,

@@ -1,4 +1,4 @@
-//! What a container is asked to be: Plane's fields, checked. Each refusal names its field.
+//! Validates the fields of a container's executable, which are Plane's. Each error names its field.
 
 use super::network::ISOLATED;
 use crate::runtime::mount::{self, MountField};
@@ -11,42 +11,37 @@ use std::collections::BTreeMap;
 /// The limits that this drone applies. A stored template or a newer controller may name others.
 const LIMIT_NAMES: [&str; 5] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "memory_limit_bytes", "disk_limit_bytes"];
-/// Period of the CPU quota where none is given, in microseconds: the kernel's.
+/// The kernel's default period of a CPU quota.
 const CPU_PERIOD_US_DEFAULT: i64 = 100_000;
-/// Periods that the kernel takes, in microseconds.
+/// The periods that the kernel accepts.
 const CPU_PERIOD_US: std::ops::RangeInclusive<i64> = 1_000..=1_000_000;
-/// Smallest quota that the kernel takes, in microseconds.
+/// The smallest quota that the kernel accepts.
 const CPU_QUOTA_US_MIN: i64 = 1_000;
-/// Longest image reference, in bytes.
 const IMAGE_BYTES_MAX: usize = 1_024;
-/// Longest name of a network, in bytes.
 const NETWORK_BYTES_MAX: usize = 256;
 
-/// When to ask the image's registry.
+/// When to pull the image from its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PullPolicy {
-    /// If the image is not here.
     IfNotPresent,
-    /// Each time.
     Always,
-    /// Not at all.
     Never,
 }
 
-/// Limits; none where nothing was said.
+/// A container's resource limits. `None` means unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Limits {
     pub(super) cpu_period_us: Option<i64>,
     pub(super) cpu_quota_us: Option<i64>,
-    /// CPU time in all, in seconds.
+    /// Total CPU time, in seconds.
     pub(super) cpu_time_s: Option<i64>,
     pub(super) memory_bytes: Option<i64>,
     pub(super) disk_bytes: Option<i64>,
 }
 
-/// A checked [`DockerExecutable`].
+/// A validated [`DockerExecutable`].
 pub(super) struct ContainerFields {
-    /// With a tag or digest: without, an engine would pull all tags.
+    /// The image reference, always with a tag or digest. Without one the engine would pull all tags.
     pub(super) image: String,
     pub(super) pull_policy: PullPolicy,
     pub(super) credentials: Option<DockerCredentials>,
@@ -71,7 +66,7 @@ impl ContainerFields {
         })
     }
 
-    /// Applies `--isolate-containers`, and refuses what would undo it.
+    /// Puts the container on the `--isolate-containers` network, and rejects fields that would bypass it.
     pub(super) fn isolate(&mut self) -> Result<(), FieldError> {
         if self.network.get_or_insert_with(|| ISOLATED.to_owned()) != ISOLATED {
             let problem = "must be omitted, because this drone runs with --isolate-containers";
@@ -80,7 +75,7 @@ impl ContainerFields {
         self.mount.check_is_flat()
     }
 
-    /// Refuses what would undo `--isolate-backends`.
+    /// Rejects the fields that would bypass `--isolate-backends`.
     pub(super) fn check_stays_isolated(&self) -> Result<(), FieldError> {
         if self.network.is_some() {
             let problem = "must be omitted, because this drone runs with --isolate-backends: name what the \
@@ -155,7 +150,7 @@ fn limits(value: &Value) -> Result<Limits, FieldError> {
     const PERCENT: &str = "executable.resource_limits.cpu_period_percent";
     let cpu_quota_us = match positive(limits, PERCENT)? {
         None => None,
-        // Plane's type. More than one CPU is more than 100.
+        // Plane stores the percentage in a `u8`. Values above 100 mean more than one CPU.
         Some(percent) if percent > i64::from(u8::MAX) => {
             return Err(FieldError::new(PERCENT, "must be at most 255"));
         }
@@ -178,7 +173,7 @@ fn limits(value: &Value) -> Result<Limits, FieldError> {
     })
 }
 
-/// A whole number above 0. To the engine 0 means no limit, which a caller who gives 0 does not mean.
+/// Reads the limit `field` as a positive integer. Rejects 0, which the engine would treat as unlimited.
 fn positive(limits: &Map<String, Value>, field: &'static str) -> Result<Option<i64>, FieldError> {
     match limits.get(field.trim_start_matches("executable.resource_limits.")) {
         None | Some(Value::Null) => Ok(None),

@@ -1,4 +1,4 @@
-//! What the drone knows of a container whose guard it watches.
+//! Tracks a container's state from its guard's reports.
 
 use super::engine::Engine;
 use crate::runtime::guard_process::GuardProcess;
@@ -21,7 +21,7 @@ pub(super) struct HeldContainer<'a> {
 }
 
 impl<'a> HeldContainer<'a> {
-    /// Also whether it runs, from now on.
+    /// Also returns a watch on whether the container is running.
     pub(super) fn new(
         engine: &'a Engine,
         container: &'a str,
@@ -32,7 +32,7 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Lets `docker cp` work with Docker. With other engines only the missing mount prevents a second start.
+/// Enables `docker cp` if the engine is Docker. Other engines need the missing mount to block a restart.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {

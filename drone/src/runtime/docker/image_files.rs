@@ -1,4 +1,4 @@
-//! Reads small files of a container that was created and has not started, which are those of its image.
+//! Reads small files of an image, through a container that has been created but not started.
 
 use super::engine::is_not_found;
 use bollard::Docker;
@@ -8,9 +8,7 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::pin::pin;
 
-/// The largest archive of one file that is read, in bytes.
 const ARCHIVE_BYTES_MAX: usize = 1024 * 1024;
-/// The longest chain of symbolic links that is followed.
 const LINKS_MAX: usize = 8;
 
 pub(super) async fn exists(docker: &Docker, container: &str, path: &str) -> bool {
@@ -18,7 +16,7 @@ pub(super) async fn exists(docker: &Docker, container: &str, path: &str) -> bool
     docker.get_container_archive_info(container, Some(options)).await.is_ok()
 }
 
-/// The text of a file. A missing file counts as empty.
+/// Returns the text of the file at `path`, following symlinks. A missing file counts as empty.
 pub(super) async fn read(docker: &Docker, container: &str, path: &str) -> io::Result<String> {
     let mut target = PathBuf::from(path);
     for _ in 0..LINKS_MAX {
@@ -37,7 +35,7 @@ pub(super) async fn read(docker: &Docker, container: &str, path: &str) -> io::Re
     Err(io::Error::other(format!("the image's {path} is behind too many symbolic links")))
 }
 
-/// A tar archive of one file, which is empty if the file is missing.
+/// Downloads one file as a tar archive. Returns no bytes if the file is missing.
 async fn download(docker: &Docker, container: &str, path: &str) -> io::Result<Vec<u8>> {
     let options = DownloadFromContainerOptionsBuilder::new().path(path).build();
     let mut parts = pin!(docker.download_from_container(container, Some(options)));

@@ -4,13 +4,13 @@ use super::image_files;
 use bollard::Docker;
 use std::io;
 
-/// `UID:GID` of a container that was created, or `None` if its image names no user.
+/// Returns the `UID:GID` of a created container, or `None` if its image names no user.
 pub(super) async fn numbers(docker: &Docker, container: &str) -> io::Result<Option<String>> {
     let found = docker.inspect_container(container, None).await.map_err(io::Error::other)?;
     let Some(user) = found.config.and_then(|config| config.user).filter(|user| !user.is_empty()) else {
         return Ok(None);
     };
-    // A user that is given by numbers needs neither file.
+    // Ignore read errors, since a numeric user needs neither file.
     let read = |path| async move { image_files::read(docker, container, path).await.unwrap_or_default() };
     let passwd = read("/etc/passwd").await;
     let groups = if user.contains(':') { read("/etc/group").await } else { String::new() };
@@ -19,7 +19,7 @@ pub(super) async fn numbers(docker: &Docker, container: &str) -> io::Result<Opti
     Ok(Some(format!("{uid}:{gid}")))
 }
 
-/// Resolves `USER[:GROUP]`. A number needs no entry, and then has the group 0.
+/// Resolves `USER[:GROUP]` to ids. A numeric user without an entry in `passwd` defaults to group 0.
 pub(super) fn resolve(text: &str, passwd: &str, groups: &str) -> Option<(u32, u32)> {
     let (user, group) = text.split_once(':').unwrap_or((text, ""));
     let (uid, own_gid) = match user.parse::<u32>() {
@@ -34,7 +34,7 @@ pub(super) fn resolve(text: &str, passwd: &str, groups: &str) -> Option<(u32, u3
     Some((uid, gid))
 }
 
-/// The name, the id and a user's group of each line.
+/// Parses `/etc/passwd` or `/etc/group` into each line's name, id and, for a user, primary group.
 pub(super) fn entries(file: &str) -> impl Iterator<Item = (&str, u32, Option<u32>)> {
     file.lines().filter_map(|line| {
         let mut fields = line.split(':');

@@ -1,4 +1,4 @@
-//! `--prune-after` for images: removes those that no container has had for that long.
+//! Removes the images that no container has used for the time in `--prune-after`.
 //!
 //! The engine knows only when an image was built, so the drone notes when it last saw each one in use, as the modification
 //! time of the empty file `DATA/images/<id>`. An image without a file counts as just used.
@@ -15,9 +15,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-/// How often unused images are removed.
 const INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// Longest time for that.
 const PRUNE_MAX: Duration = Duration::from_secs(600);
 
 pub(super) async fn keep_pruning(runtime: DockerRuntime, age: Duration) {
@@ -45,13 +43,13 @@ async fn prune(
     let dir = runtime.dirs.path().with_file_name("images");
     let unused = spawn_blocking(move || unused_for(age, &dir, &all, &used)).await??;
     for image in images.iter().filter(|image| unused.contains(&image.id)) {
-        // Remove each name, since the image goes with its last. Force would not spare one in use.
+        // Remove each name without force, so that an image in use survives. It goes with its last name.
         let names =
             image.repo_tags.iter().chain(&image.repo_digests).filter(|name| !name.starts_with("<none>"));
         for name in names.chain([&image.id]) {
             match docker.remove_image(name, None::<RemoveImageOptions>, None).await {
                 Ok(_) => info!(image = name, "removed an unused image"),
-                // It is gone already, or another image or a new container needs it.
+                // The image is already gone, or another image or a new container needs it.
                 Err(EngineError::DockerResponseServerError { status_code: 404 | 409, .. }) => {}
                 Err(e) => warn!(image = name, "cannot remove an unused image: {e}"),
             }
@@ -60,7 +58,7 @@ async fn prune(
     Ok(())
 }
 
-/// Updates the files in `dir`, and returns the images that have not been used for `age`.
+/// Updates the last-use files in `dir`, and returns the images that have been unused for `age`.
 fn unused_for(
     age: Duration,
     dir: &Path,

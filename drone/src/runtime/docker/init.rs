@@ -1,12 +1,12 @@
-//! Whether a container gets the engine's init as its first process, to reap orphans and pass signals on.
+//! Decides whether a container gets the engine's init as PID 1, to reap orphans and forward signals.
 //!
-//! That is not the default, because programs such as s6 and systemd must be process 1 themselves.
+//! An init is not the default, because programs such as s6 and systemd must be PID 1 themselves.
 
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::InspectImageOptions;
 
-/// Whether the image only waits, as a workspace does, and the engine has an init.
+/// Returns true if the image's command only idles, as a workspace's does, and the engine has an init.
 pub(super) async fn is_needed(docker: &Docker, image: &str) -> Result<bool, EngineError> {
     let config = docker.inspect_image(image, None::<InspectImageOptions>).await?.config.unwrap_or_default();
     let command: Vec<String> = config.entrypoint.into_iter().chain(config.cmd).flatten().collect();

@@ -1,4 +1,4 @@
-//! What `--isolate-backends` adds to the creation of a container. The engine gives it its namespaces anyway.
+//! The container settings that `--isolate-backends` adds to the engine's own namespaces.
 
 use super::engine::Engine;
 use super::macvlan;
@@ -17,7 +17,7 @@ const RESOLV_CONF: &str = "resolv.conf";
 /// Bounds the number of temporary files, since even an empty one takes memory.
 const BYTES_PER_INODE: u64 = 4096;
 
-/// Fails unless the engine is Docker. It waits until the engine is reached.
+/// Waits until the engine has been reached, and fails unless it is Docker.
 pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
     if engine.is_docker().await {
         return Ok(());
@@ -36,16 +36,16 @@ pub(super) async fn write_resolv_conf(attached: &Attached, dir: &Path) -> io::Re
     Ok(path)
 }
 
-/// Changes the request for a container so that it is isolated.
+/// Adds the isolated network, private temporary directories and IPC limits to a container's request.
 pub(super) fn apply(body: &mut ContainerCreateBody, attached: &Attached) {
     let network = attached.network.trunk().parent;
     let endpoints = HashMap::from([(network.clone(), macvlan::endpoint(&attached.attachment))]);
     body.networking_config = Some(NetworkingConfig { endpoints_config: Some(endpoints) });
     let host = body.host_config.get_or_insert_default();
     host.network_mode = Some(network);
-    // The router forwards the port, and only for those who may reach it.
+    // Publish no port: the router forwards it, and only for permitted clients.
     host.port_bindings = None;
-    // Otherwise the engine's resolver would forward queries from the machine's network, around the filter.
+    // Set name servers, or the engine's resolver would forward queries from the host, around the filter.
     host.dns = Some(attached.network.nameservers().iter().map(ToString::to_string).collect());
 
     let bytes = scratch_bytes(host.memory.map(i64::unsigned_abs));

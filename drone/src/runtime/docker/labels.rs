@@ -1,4 +1,4 @@
-//! Labels: how containers of this drone are recognised, by it and by people.
+//! The labels that identify this drone's containers.
 
 use crate::runtime::BackendSpec;
 use std::collections::HashMap;
@@ -10,22 +10,19 @@ pub(super) const BACKEND: &str = "io.holdfast.backend";
 const KEY_NAME: &str = "io.holdfast.key.name";
 const KEY_NAMESPACE: &str = "io.holdfast.key.namespace";
 const TOKEN: &str = "io.holdfast.token";
-/// The boot of the machine in which it was made: no guard survives it.
+/// The label with the boot id at the container's creation. No guard survives a reboot.
 const BOOT_ID: &str = "io.holdfast.boot-id";
-/// The backend's directory, where its guard holds a lock and its permit is.
+/// The label with the backend's directory, which holds the guard's lock and the permit.
 const DIR: &str = "io.holdfast.dir";
 
-/// Whose containers: one drone's.
+/// The drone that owns a set of containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// The cluster that the drone serves.
     pub cluster: String,
-    /// The drone's name, unique in the cluster.
     pub drone: String,
 }
 
 impl Owner {
-    /// The labels of a backend's container.
     pub(super) fn labels(&self, spec: &BackendSpec, dir: &Path) -> HashMap<String, String> {
         let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         [
@@ -42,18 +39,18 @@ impl Owner {
         .into()
     }
 
-    /// What the engine is to look for: all labels of this owner.
+    /// Returns the engine's list filter for this owner's containers.
     pub(super) fn filter(&self) -> HashMap<String, Vec<String>> {
         let labels = vec![format!("{CLUSTER}={}", self.cluster), format!("{DRONE}={}", self.drone)];
         HashMap::from([("label".to_owned(), labels)])
     }
 
-    /// Whether these are labels of this owner's container: the filter's word is not all that we go by.
+    /// Returns true if `labels` name this owner. Double-checks the engine's filter.
     pub(super) fn owns(&self, labels: &HashMap<String, String>) -> bool {
         labels.get(CLUSTER) == Some(&self.cluster) && labels.get(DRONE) == Some(&self.drone)
     }
 
-    /// The name of a backend's container, unique on the engine as long as backends' ids are.
+    /// Returns the name of a backend's container, which is unique as long as backend ids are.
     pub(super) fn container_name(&self, backend: &str) -> String {
         let fits = |c: char| c.is_ascii_alphanumeric() || ".-".contains(c);
         let cluster: String = self.cluster.chars().map(|c| if fits(c) { c } else { '_' }).collect();
@@ -61,7 +58,6 @@ impl Owner {
     }
 }
 
-/// The backend's directory that a container's labels name.
 pub(super) fn dir(labels: &HashMap<String, String>) -> Option<PathBuf> {
     labels.get(DIR).map(PathBuf::from)
 }

@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 /// started while that link was missing, as after a reboot, still lists the network but cannot use it.
 const LINK_LABEL: &str = "io.holdfast.trunk";
 
-/// Creates the network, which has the name of the trunk's link, unless it exists for that very link.
+/// Creates the network, named after the trunk's link, unless it exists for that same link instance.
 pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineError> {
     static CREATING: Mutex<()> = Mutex::const_new(());
     let _creating = CREATING.lock().await;
@@ -39,7 +39,7 @@ pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineE
         } else if name == trunk.parent {
             remove(docker, &id).await.or_else(|e| if is_not_found(&e) { Ok(()) } else { Err(e) })?;
         } else {
-            // Another drone's subnet may be ours by now. The engine refuses while that drone has containers.
+            // Remove other stale networks, whose subnet may overlap ours. This fails if they have containers.
             let _ = docker.remove_network(&id).await;
         }
     }
@@ -51,10 +51,10 @@ pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineE
     Ok(())
 }
 
-/// Tells a link from earlier ones of its name. `None` if there is no such link.
+/// Returns an id that distinguishes a link from earlier ones of the same name, or `None` if it is missing.
 fn link_identity(name: &str) -> io::Result<Option<String>> {
     let name = CString::new(name)?;
-    // SAFETY: a string that ends in NUL and outlives the call.
+    // SAFETY: `name` is NUL-terminated and outlives the call.
     match unsafe { libc::if_nametoindex(name.as_ptr()) } {
         0 => match io::Error::last_os_error() {
             e if e.raw_os_error() == Some(libc::ENODEV) => Ok(None),
@@ -68,7 +68,7 @@ fn link_identity(name: &str) -> io::Result<Option<String>> {
 async fn remove(docker: &Docker, network: &str) -> Result<(), EngineError> {
     let endpoints = docker.inspect_network(network, None).await?.containers.unwrap_or_default();
     for container in endpoints.into_values().filter_map(|endpoint| endpoint.name) {
-        // The container may have just exited. If it is still connected, the removal says so.
+        // Ignore errors: the container may have just exited, and otherwise the removal fails below.
         let _ = docker
             .disconnect_network(network, NetworkDisconnectRequest { container, force: Some(true) })
             .await;
@@ -96,7 +96,7 @@ fn request(trunk: &Trunk, link: String) -> NetworkCreateRequest {
     }
 }
 
-/// The addresses that the router expects of a container.
+/// Returns the endpoint settings with the addresses that the router expects of the container.
 pub(super) fn endpoint(attachment: &Attachment) -> EndpointSettings {
     let [a, b, c, d] = attachment.ipv4.octets();
     EndpointSettings {

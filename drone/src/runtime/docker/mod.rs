@@ -1,4 +1,4 @@
-//! Backends as containers of this machine's engine, each under a guard process.
+//! Runs backends as containers of this machine's engine, each under a guard process.
 //!
 //! ```text
 //!   run ──image, create──▶ engine        run ──Arm, Update──▶ guard ──start, kill──▶ engine
@@ -10,14 +10,14 @@
 //! engine's PID namespace, since the guard kills the container's processes itself. Both must also see
 //! `--data-dir` and `--mount-base` at the same paths, since mounts come from there.
 //!
-//! Invariants, beside those of the trait:
+//! Invariants, in addition to those of [`Runtime`]:
 //!
-//! 1. Nothing but its guard starts a container, which has no restart policy.
-//! 2. As soon as the engine answers, and every so often, what runs under its labels without a guard is ended.
-//! 3. Containers of others, other drones' included, are never touched.
-//! 4. Containers are started only where the drone can see the engine's processes. What the engine says runs, and was never
-//!    seen here, counts as running until the engine has removed it.
-//! 5. Only what is to be started, or was left without a guard, waits for the engine; each backend for itself.
+//! 1. Only its guard starts a container, and containers have no restart policy.
+//! 2. Once the engine responds, and periodically after that, this drone's unguarded containers are killed.
+//! 3. Containers that belong to anyone else, including other drones, are never touched.
+//! 4. Containers are started only if the drone can see the engine's processes. A container that the engine
+//!    reports as running, but whose processes were never seen, counts as running until it is removed.
+//! 5. Only starts and cleanups after a dead guard wait for the engine, each backend independently.
 
 mod account;
 mod create;
@@ -79,27 +79,26 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Longest time until a container is made: that for its image, and a minute.
+/// Timeout for creating a container: the image pull's timeout plus a minute.
 const MAKE_MAX: Duration = create::PULL_MAX.saturating_add(Duration::from_secs(60));
 
-/// Where the engine is, and what may be mounted.
+/// The settings of the Docker runtime.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
-    /// The engine's Unix socket.
     pub socket: PathBuf,
-    /// Backends may have directories mounted that are below this one, and none without it.
+    /// The directory that contains all backends' mounts. With `None`, mounts are disabled.
     pub mount_base: Option<PathBuf>,
-    /// The engine's runtime, if not its default.
+    /// The OCI runtime, if not the engine's default.
     pub runtime: Option<String>,
-    /// The engine's driver for output with its options, if not ours.
+    /// The operator's log driver and its options, if any.
     pub log: Option<(String, Vec<(String, String)>)>,
     /// Age at which ended containers and unused images are removed.
     pub prune_after: Option<Duration>,
     /// Whether containers join the bridge of `--isolate-containers`.
     pub isolate: bool,
-    /// Set with `--isolate-backends`, which takes the place of that bridge.
+    /// Set with `--isolate-backends`, which replaces the bridge of `--isolate-containers`.
     pub isolation: Option<Isolation>,
-    /// The user that all containers run as, as the numbers `UID:GID`: the image decides what a name means.
+    /// The user of all containers, as a numeric `UID:GID`, since the image would control what a name means.
     pub backend_user: Option<String>,
 }
 
@@ -110,20 +109,20 @@ pub struct DockerRuntime {
     engine: Engine,
     config: DockerConfig,
     owner: Owner,
-    /// A killed guard leaves its deputy to this process, to be reaped.
+    /// Reaps the watchdog that a killed guard leaves to this process.
     family: Family,
     stats_permits: Arc<Semaphore>,
-    /// Backends that a task of this drone watches.
+    /// The backends that a task of this drone supervises.
     watched: Arc<Mutex<HashSet<String>>>,
-    /// With `--prune-after`: the images that sweeps have seen in use since images were last pruned.
+    /// With `--prune-after`, the images that sweeps have seen in use since the last prune.
     used_images: Arc<Mutex<HashSet<String>>>,
     accounts: AccountCache,
 }
 
-/// A container that has not started.
+/// A container that has been created but not started.
 struct MadeContainer {
     id: String,
-    /// With `--isolate-backends`, its link to the router, which is released when this is dropped.
+    /// With `--isolate-backends`, the container's link to the router, which is released on drop.
     attached: Option<Attached>,
 }
 
@@ -132,7 +131,7 @@ pub async fn check_engine(socket: &Path) -> Result<(), String> {
     preflight::check(socket).await.map_err(|e| e.to_string())
 }
 
-/// Checks that the engine at `socket` is one whose containers `--isolate-backends` can isolate.
+/// Checks that the engine at `socket` supports `--isolate-backends`.
 pub async fn check_engine_isolates(socket: &Path) -> Result<(), String> {
     let engine = Engine::new(socket.to_owned());
     let silent = |_| format!("--docker-socket {}: the engine does not respond", socket.display());
@@ -140,7 +139,7 @@ pub async fn check_engine_isolates(socket: &Path) -> Result<(), String> {
     isolated::require_docker(&engine).await.map_err(|e| e.to_string())
 }
 
-/// A backend counts as watched until this is dropped.
+/// Marks a backend as supervised until it is dropped.
 struct Watched {
     all: Arc<Mutex<HashSet<String>>>,
     backend: String,
@@ -153,8 +152,8 @@ impl Drop for Watched {
 }
 
 impl DockerRuntime {
-    /// Returns at once if there are backends to inherit. Otherwise waits until containers can be started, so
-    /// that the controllers do not learn of a drone that can run nothing.
+    /// Creates the runtime. Unless there are backends to adopt, waits until containers can be started, so
+    /// that the drone does not register while it can run nothing.
     pub async fn start(
         clock: DroneClock,
         dirs: BackendsDir,
@@ -183,12 +182,12 @@ impl DockerRuntime {
         Ok(runtime)
     }
 
-    /// Connects to the engine, without a timeout, and then periodically examines it again and ends containers
-    /// that have no guard.
+    /// Connects to the engine without a timeout, then periodically rechecks it and sweeps unguarded
+    /// containers.
     async fn look_after_engine(self) {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {
-            // It can take minutes, for which no container without a guard may continue.
+            // Prune in a separate task, since it can take minutes and must not delay the sweeps.
             tokio::spawn(images::keep_pruning(self.clone(), age));
         }
         loop {
@@ -197,7 +196,7 @@ impl DockerRuntime {
                 warn!("containers without a guard may be left: {e}");
             }
             tokio::time::sleep(if checked { prune::INTERVAL } else { REACH_INTERVAL }).await;
-            // The sweep and the drone's condition report an engine that is away.
+            // Ignore errors: the sweep and the health checks already report an unreachable engine.
             let _ = self.engine.identify().await;
         }
     }
@@ -237,12 +236,12 @@ impl DockerRuntime {
             let problem = "is for a drone that runs processes; this one runs containers";
             return Err(FieldError::new("executable.command", problem).into());
         };
-        // Not in `make`, which may be given up: then the permit could appear after it was removed.
+        // Create the permit outside the cancellable `make`, or it could appear after its removal.
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {
             made = self.make(&spec, docker, &dir, observations) => made,
-            // What was made of it by then, or still is, cannot be started without a permit.
+            // Cancelling is safe: a partly created container cannot start once its permit is removed.
             () = end_desired(desired.clone()) => Ok(None),
             () = self.stand_in_for_guard(desired.clone(), observations) => Ok(None),
         };
@@ -292,7 +291,7 @@ impl DockerRuntime {
         let watched = self.watch_over(&id);
         let left = match link.hello.container.clone() {
             Some(target) => {
-                // What it was told before stands; only changes are passed on.
+                // The guard already has the initial desired state, so only changes are sent.
                 let first = *desired.borrow();
                 let container = (target.id.as_str(), target.permit.as_path());
                 self.watch(&id, container, Guard::adopted(link), desired, first, &observations).await;
@@ -312,7 +311,7 @@ impl DockerRuntime {
         tell(&observations, left.into()).await;
     }
 
-    /// Supervises a container until nothing is left, and ends it if its guard dies or is too slow.
+    /// Supervises a container until it is gone, and kills it if its guard dies or is too slow.
     async fn watch(
         &self,
         backend: &str,
@@ -345,7 +344,7 @@ impl DockerRuntime {
         self.family.reap();
     }
 
-    /// Ends a backend's guard, and then its containers, for as long as that takes.
+    /// Kills a backend's guard and then its containers, retrying until they are gone.
     async fn end_all_left(self, id: String) -> Left {
         end_left(self.dirs.clone(), id.clone()).await;
         let by_engine = async {
@@ -357,7 +356,7 @@ impl DockerRuntime {
         tokio::join!(prove_end(&self.dirs, &id, true), by_engine).0
     }
 
-    /// Makes the backend's directory, with a permit in it.
+    /// Creates the backend's directory with a permit in it, and returns the directory.
     async fn make_permit(&self, backend: &str) -> io::Result<PathBuf> {
         let dirs = self.dirs.clone();
         let backend = backend.to_owned();
@@ -369,7 +368,7 @@ impl DockerRuntime {
         spawn_blocking(make).await.map_err(io::Error::other)?
     }
 
-    /// Makes the container, with all that it needs but the permit.
+    /// Creates the container and everything that it needs except the permit.
     async fn make(
         &self,
         spec: &BackendSpec,
@@ -413,7 +412,7 @@ impl DockerRuntime {
             let completed = self.accounts.complete(&docker, &container).await;
             completed.map_err(|e| io::Error::other(format!("cannot give its user an account: {e}")))?;
         }
-        // The backend may only want to read there, so it starts in any case.
+        // Start the backend even if this fails, since it may only need to read the mount.
         if mount.is_some()
             && user.is_none()
             && let Err(e) = self.give_mount_to_image_user(&docker, &container, spec, &fields).await
@@ -425,7 +424,7 @@ impl DockerRuntime {
                 Some(user) => Some(user.to_owned()),
                 None => image_user::numbers(&docker, &container).await?,
             };
-            // A container that starts as root finds the owners that it has left, and may change them itself.
+            // Skip this for a container that starts as root, which can change the owners itself.
             if let Some(user) = user {
                 files.hand_over(&user).await?;
             }
@@ -436,7 +435,7 @@ impl DockerRuntime {
     /// With `--isolate-backends`, prepares the engine and the router for a backend's container.
     async fn attach(&self, spec: &BackendSpec) -> Result<Option<Attached>, CreateError> {
         let Some(isolation) = &self.config.isolation else { return Ok(None) };
-        // At every start, because `docker network prune` removes a network without running containers.
+        // Check the network at every start, because `docker network prune` removes it while it is unused.
         create::isolated_network(&self.engine, isolation).await?;
         Ok(Some(isolation.attach_container(spec.address, CONTAINER_PORT, spec.egress.as_ref()).await?))
     }

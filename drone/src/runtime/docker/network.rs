@@ -11,12 +11,12 @@ use std::collections::HashMap;
 use tokio::sync::Mutex;
 
 pub(super) const ISOLATED: &str = "holdfast-isolated";
-/// Operators' firewall rules name this interface. Old engines keep interfaces unique, but not network names.
+/// A fixed interface name for operators' firewall rules. It also keeps old engines from creating duplicates.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "holdfast0");
 const NO_PEERS: (&str, &str) = ("com.docker.network.bridge.enable_icc", "false");
 const MTU: &str = "com.docker.network.driver.mtu";
 
-/// Creates the network if missing, as after `docker network prune`. False if it exists but does not isolate.
+/// Creates the network if it is missing. Returns false if it exists but does not isolate containers.
 pub(super) async fn ensure_isolated(docker: &Docker) -> Result<bool, EngineError> {
     static CREATING: Mutex<()> = Mutex::const_new(());
     if let Some(isolates) = isolates(docker).await? {
@@ -27,30 +27,30 @@ pub(super) async fn ensure_isolated(docker: &Docker) -> Result<bool, EngineError
         return Ok(isolates);
     }
     let mut options = HashMap::from([INTERFACE, NO_PEERS].map(|(name, value)| (name.into(), value.into())));
-    // The engine applies its own --mtu to the default bridge only.
+    // Copy the default bridge's MTU, since the engine applies its `--mtu` only there.
     options.extend(options_of(docker, "bridge").await?.and_then(|mut default| default.remove_entry(MTU)));
     let network = NetworkCreateRequest {
         name: ISOLATED.to_owned(),
         driver: Some("bridge".to_owned()),
-        // Engines before version 27 do not filter IPv6.
+        // Disable IPv6, which engines before version 27 do not filter.
         enable_ipv6: Some(false),
         options: Some(options),
         ..NetworkCreateRequest::default()
     };
     match docker.create_network(network).await {
         Ok(_) => Ok(true),
-        // Another drone may have been faster.
+        // Another drone may have created the network concurrently.
         Err(e) => isolates(docker).await?.ok_or(e),
     }
 }
 
-/// `None` if the network is missing.
+/// Returns whether the network isolates its containers, or `None` if it is missing.
 async fn isolates(docker: &Docker) -> Result<Option<bool>, EngineError> {
     let options = options_of(docker, ISOLATED).await?;
     Ok(options.map(|options| options.get(NO_PEERS.0).is_some_and(|value| value == NO_PEERS.1)))
 }
 
-/// `None` if the network is missing.
+/// Returns the driver options of `network`, or `None` if it is missing.
 pub(super) async fn options_of(
     docker: &Docker,
     network: &str,

@@ -1,4 +1,4 @@
-//! A container's output, which its engine keeps.
+//! Reads a container's output from the engine.
 
 use super::engine::Engine;
 use crate::logs::output_reader::Output;
@@ -8,20 +8,19 @@ use futures::StreamExt;
 use std::io;
 use tokio::sync::mpsc;
 
-/// As [`crate::logs::output_reader::read`].
+/// Streams a container's output, like [`crate::logs::output_reader::read`].
 pub(super) fn read(engine: Engine, container: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
     tokio::spawn(async move {
         let Some(docker) = engine.client() else {
             let problem = io::Error::other("the container engine does not respond");
-            // Without a receiver no one wants to know.
             let _ = sender.send(Err(problem)).await;
             return;
         };
         let options =
             LogsOptionsBuilder::new().stdout(true).stderr(true).follow(follow).tail(&lines.to_string());
         let mut pieces = std::pin::pin!(docker.logs(&container, Some(options.build())));
-        // A sign of life, though the container may write nothing for long.
+        // Send an empty chunk as a sign of life, since the container may stay silent for a long time.
         if sender.send(Ok(Vec::new())).await.is_err() {
             return;
         }
@@ -44,7 +43,7 @@ fn io_error(error: EngineError) -> io::Error {
     let kind = match error {
         // The container is gone, or is being removed.
         EngineError::DockerResponseServerError { status_code: 404 | 409, .. } => io::ErrorKind::NotFound,
-        // Its log driver cannot read.
+        // The container's log driver does not support reading.
         EngineError::DockerResponseServerError { status_code: 501, .. } => io::ErrorKind::Unsupported,
         _ => io::ErrorKind::Other,
     };

@@ -7,16 +7,13 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-/// Longest time for a connection.
 pub(super) const CONNECT_MAX: Duration = Duration::from_secs(10);
 
-/// Why it is not known that containers' processes can be seen.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PreflightError {
-    /// The engine does not answer, so that nothing is known.
+    /// The engine does not respond, so visibility is unknown.
     #[error("--docker-socket {socket}: {source}")]
     Unreachable { socket: PathBuf, source: io::Error },
-    /// They cannot be seen.
     #[error(
         "--runtime docker: the process of the engine at {socket} is not visible ({source}), so the drone could not verify \
          that containers have exited: run the drone in the engine's PID namespace (docker run --pid=host), with /proc \
@@ -25,8 +22,8 @@ pub(super) enum PreflightError {
     Invisible { socket: PathBuf, source: io::Error },
 }
 
-/// Checks that the process at the other end of the engine's socket is visible and readable in this `/proc`. Where it is not
-/// (another PID namespace, `hidepid`), neither are its containers, and every look would find nothing.
+/// Checks that the engine's process is readable in this `/proc`. If it is hidden (another PID namespace,
+/// `hidepid`), so are its containers, and every scan would falsely find nothing.
 pub(super) async fn check(socket: &Path) -> Result<(), PreflightError> {
     let socket_path = || socket.to_owned();
     let connected = timeout(CONNECT_MAX, UnixStream::connect(socket)).await;
@@ -34,7 +31,7 @@ pub(super) async fn check(socket: &Path) -> Result<(), PreflightError> {
     let credentials = stream
         .and_then(|stream| stream.peer_cred())
         .map_err(|source| PreflightError::Unreachable { socket: socket_path(), source })?;
-    // 0 stands for a process of a PID namespace that is not seen from this one.
+    // The kernel reports pid 0 for a peer whose PID namespace is not visible from here.
     let visible = match credentials.pid().filter(|pid| *pid > 0) {
         None => Err(io::Error::other("it is in a PID namespace that is not visible from here")),
         Some(pid) => is_readable(pid).map_err(|e| io::Error::new(e.kind(), format!("process {pid}: {e}"))),
@@ -42,7 +39,7 @@ pub(super) async fn check(socket: &Path) -> Result<(), PreflightError> {
     visible.map_err(|source| PreflightError::Invisible { socket: socket_path(), source })
 }
 
-/// Whether all that a look reads of a process can be read.
+/// Checks that every `/proc` file that a scan needs is readable for process `pid`.
 fn is_readable(pid: i32) -> io::Result<()> {
     let missing = || io::Error::new(io::ErrorKind::NotFound, "it is not in /proc");
     if !processes::pids()?.contains(&pid) {

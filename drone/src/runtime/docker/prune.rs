@@ -1,5 +1,4 @@
-//! Sweeps this drone's containers that no task supervises: ends those that run without a guard, and removes
-//! all but the last few that have ended.
+//! Sweeps this drone's unsupervised containers: kills those without a guard, and removes old exited ones.
 
 use super::DockerRuntime;
 use super::end::{self, EndError};
@@ -15,44 +14,42 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// Ended containers that are kept, for their output.
+/// The number of exited containers that are kept for their output.
 pub const ENDED_MAX: usize = 100;
-/// How long an ended container is kept for the archive of output, which may be failing on a full disk.
+/// How long an exited container is kept for output archiving, which may be failing on a full disk.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
-/// How often it is done.
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
-/// Longest time for the engine's list.
 const LIST_MAX: Duration = Duration::from_secs(30);
-/// Containers that are ended at a time.
+/// Limit on containers that are killed or removed concurrently.
 const AT_A_TIME_MAX: usize = 8;
 
-/// A container of this drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct OwnContainer {
     id: String,
     backend: String,
     dir: Option<PathBuf>,
-    /// Seconds since 1970.
+    /// The creation time, in Unix seconds.
     created: i64,
-    /// When its directory last changed: when its end was acknowledged. Missing if that was removed.
+    /// The directory's modification time, which dates the acknowledged end. `None` if it was removed.
     settled: Option<SystemTime>,
     state: State,
-    /// A task of this drone watches it.
+    /// A task of this drone supervises the container.
     watched: bool,
-    /// A guard holds it, perhaps an earlier drone's.
+    /// A guard, possibly an earlier drone's, holds the container's lock.
     guarded: bool,
     awaits_archive: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PruneAction {
-    /// The container has no guard, so nothing ends it at its deadline.
+    /// Kill a container that has no guard to enforce its deadline.
     End,
-    /// The container ended long ago, or too many have ended after it.
+    /// Remove a container that exited long ago, or that exceeds [`ENDED_MAX`].
     Remove,
 }
 
-/// Selects the ended containers to remove: the oldest beyond `ended_max`, and any from before `ended_since`.
+/// Selects the unguarded containers to kill, and the exited ones to remove: the oldest beyond `ended_max`,
+/// and any that ended before `ended_since`.
 fn plan(
     seen: &[OwnContainer],
     ended_max: usize,
@@ -62,7 +59,6 @@ fn plan(
     let (mut ended, alive): (Vec<&OwnContainer>, Vec<&OwnContainer>) =
         ours.partition(|container| matches!(container.state, State::EXITED | State::DEAD));
     ended.retain(|container| !container.awaits_archive);
-    // The oldest first.
     ended.sort_by_key(|container| container.created);
     let surplus = ended.len().saturating_sub(ended_max);
     let is_old = |container: &OwnContainer| {
@@ -80,14 +76,14 @@ async fn list_own(runtime: &DockerRuntime) -> Result<Vec<ContainerSummary>, EndE
     Ok(list.await.map_err(|_| EndError::TooLong)??)
 }
 
-/// Does it once. An error says that something may be left.
+/// Runs one sweep. After an error, an unguarded container may be left.
 pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     let watched_before = runtime.watched();
     let list = list_own(runtime).await?;
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
-    // Taken on, or let go of, while the engine made its list: either is left to the next time.
+    // Skip backends that were supervised before or after the listing. The next sweep covers them.
     let watched_after = runtime.watched();
     let seen: Vec<OwnContainer> = see_all(runtime, list)
         .await?
@@ -108,7 +104,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         })
         .await?;
     }
-    // Made first, not in the stream: the compiler does not see otherwise that they may go between threads.
+    // Collect the futures before streaming them, or the compiler cannot prove that they are `Send`.
     let ended_since = runtime.config.prune_after.and_then(|age| SystemTime::now().checked_sub(age));
     let ends: Vec<_> = plan(&seen, ENDED_MAX, ended_since)
         .into_iter()
@@ -143,10 +139,10 @@ async fn carry_out(
     done
 }
 
-/// Ends and removes every container of one backend, whose guard has ended.
+/// Kills and removes every container of `backend`, whose guard has exited.
 pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Result<(), EndError> {
     let list = list_own(runtime).await?;
-    // On a copy of a data directory, the container may have a guard in the original, and a drone too.
+    // If this data directory is a copy, spare a container that is still guarded in the original.
     let own_dir = runtime.dirs.path().join(backend);
     let is_left = |seen: &OwnContainer| {
         seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir))
@@ -158,7 +154,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     Ok(())
 }
 
-/// Lists this drone's containers. A separate thread reads whether they are guarded, as the disk may hang.
+/// Describes this drone's containers in `list`. Reads their directories on a thread, as the disk may hang.
 async fn see_all(
     runtime: &DockerRuntime,
     list: Vec<ContainerSummary>,
@@ -184,7 +180,7 @@ fn see(owner: &Owner, summary: ContainerSummary) -> Option<OwnContainer> {
         settled,
         dir,
         created: summary.created.unwrap_or_default(),
-        // What is not known to have ended has not.
+        // Treat an unknown state as still running.
         state: summary.state.unwrap_or(State::EMPTY),
         watched: false,
     })

@@ -1,4 +1,4 @@
-//! What a container uses, in Plane's `BackendMetrics`, from the engine's figures.
+//! Converts the engine's resource statistics of a container to Plane's `BackendMetrics`.
 
 use super::engine::Engine;
 use bollard::Docker;
@@ -11,23 +11,22 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-/// How often a backend's use is asked for and told.
 const METRICS_INTERVAL: Duration = Duration::from_secs(30);
-/// Time from the start to the first figures.
+/// Delay from a container's start to its first report.
 const METRICS_FIRST: Duration = Duration::from_secs(5);
-/// Requests to the engine at a time, of all containers.
+/// Limit on concurrent statistics requests, over all containers.
 pub(super) const REQUESTS_MAX: usize = 4;
-/// Longest time for one; the next is made at its time.
+/// Timeout for one statistics request, which is not retried early.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
 
-/// CPU counters of the last time, in nanoseconds.
+/// The CPU counters of the previous sample, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default)]
 struct Counters {
     used: u64,
     system: u64,
 }
 
-/// Tells what a container uses, at intervals, for as long as it runs. Never returns.
+/// Reports a container's resource usage periodically while it runs. Never returns.
 pub(super) async fn tell_use(
     engine: &Engine,
     permits: &Semaphore,
@@ -35,7 +34,7 @@ pub(super) async fn tell_use(
     mut is_running: watch::Receiver<bool>,
     observations: &mpsc::Sender<Observation>,
 ) -> ! {
-    // The first figures are only to count on from.
+    // The first sample is only the baseline for the CPU counters.
     let mut last = None;
     loop {
         if is_running.wait_for(|is_running| *is_running).await.is_err() {
@@ -49,7 +48,7 @@ pub(super) async fn tell_use(
             && last.replace(counters).is_some()
             && let Ok(metrics) = serde_json::to_value(metrics)
         {
-            // Figures that there is no room for are told by the next ones.
+            // Drop the sample if the channel is full. The next one supersedes it.
             let _ = observations.try_send(Observation::Metrics(metrics));
         }
         next.await;
@@ -59,7 +58,7 @@ pub(super) async fn tell_use(
 /// Requests one container's usage, once a permit is free.
 async fn ask(docker: &Docker, permits: &Semaphore, container: &str) -> Option<ContainerStatsResponse> {
     let _permit = permits.acquire().await.ok()?;
-    // One answer, without the second that the engine would wait for to have a difference.
+    // Request a single sample, so that the engine does not wait a second for another.
     let options = StatsOptionsBuilder::new().stream(false).one_shot(true).build();
     let mut answers = docker.stats(container, Some(options));
     timeout(REQUEST_MAX, answers.next()).await.ok()??.ok()
@@ -74,7 +73,7 @@ fn metrics(
     let memory = stats.memory_stats.as_ref()?;
     let usage = memory.usage?;
     let details = memory.stats.clone().unwrap_or_default();
-    // Control groups of version 1 count a group's children only under these names.
+    // cgroup v1 includes child cgroups only in the `total_` figures.
     let figure = |name: &str| details.get(&format!("total_{name}")).or_else(|| details.get(name)).copied();
     let sum = |names: &[&str]| names.iter().filter_map(|name| figure(name)).fold(0, u64::saturating_add);
     let total = if figure("anon").is_some() {

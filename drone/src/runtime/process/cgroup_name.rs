@@ -1,9 +1,8 @@
-//! The name of a backend's cgroups. A drone derives it again for each backend that it inherits from another
-//! version, so the name must never change.
+//! Names a backend's cgroups. The scheme must never change, since later drones derive the names again.
 
 use siphasher::sip::SipHasher13;
 
-/// `work_dir` tells backends with one id apart, since several clusters may share a machine.
+/// Returns the cgroup name. Hashing `work_dir` separates equal backend ids of clusters on one machine.
 pub(super) fn of(backend: &str, work_dir: &str) -> String {
     let hash = SipHasher13::new().hash(&[work_dir.as_bytes(), &[0xff]].concat());
     format!("holdfast-{backend}-{hash:016x}")

@@ -1,4 +1,4 @@
-//! Where a process backend sees its template's code.
+//! The path at which a process backend sees its template's code.
 
 use holdfast_api::code::CODE_DIR;
 use holdfast_api::http::ProcessExecutable;
@@ -13,7 +13,7 @@ pub(crate) fn code_mount_point() -> Option<PathBuf> {
     created.ok().map(|()| CODE_DIR.into())
 }
 
-/// Replaces the usual path by `actual`, so that the same template runs where nothing can be mounted there.
+/// Replaces `CODE_DIR` with `actual` in the command, so that templates also work without the mount.
 pub(super) fn redirect(process: &mut ProcessExecutable, actual: &Path) {
     for text in process.command.iter_mut().chain(&mut process.cwd).chain(process.env.values_mut()) {
         *text = text.replace(CODE_DIR, &actual.to_string_lossy());

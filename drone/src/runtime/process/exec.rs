@@ -1,4 +1,4 @@
-//! A command in a process backend. The guard starts it, and the drone holds its pipes or its terminal.
+//! Runs a command in a process backend. The guard starts it, and the drone holds its pipes or terminal.
 
 use crate::disk::data_dir::BackendsDir;
 use crate::runtime::command::{CommandStreams, OutputPiece, PIECE_BYTES_MAX, RunningCommand, not_started};
@@ -21,11 +21,11 @@ const LEFT_BYTES_MAX: usize = 1 << 20;
 
 /// The descriptors of a command's streams.
 struct Ends {
-    /// For the guard to open: standard input, output and error.
+    /// The command's ends of standard input, output and error, which the guard opens.
     theirs: [OwnedFd; 3],
     input: OwnedFd,
     stdout: OwnedFd,
-    /// Absent with a terminal.
+    /// `None` with a terminal, which merges both outputs.
     stderr: Option<OwnedFd>,
 }
 
@@ -38,7 +38,7 @@ impl Ends {
         Ok(Self { theirs, input: input.into(), stdout: stdout.into(), stderr: Some(stderr.into()) })
     }
 
-    /// `dir` is the backend's directory, so this may wait for the disk.
+    /// Opens a pseudo-terminal for the backend whose directory is `dir`. May block on the disk.
     fn of_terminal(dir: &File, size: TerminalSize) -> io::Result<Self> {
         let of_sandbox = path_in(dir, TERMINALS);
         let ptmx = if of_sandbox.is_symlink() { of_sandbox } else { "/dev/ptmx".into() };
@@ -48,7 +48,7 @@ impl Ends {
             _ => e,
         })?);
         let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
-        // SAFETY: an open descriptor. The second call returns a new one, which no one else owns, or -1.
+        // SAFETY: `master` is open. The second call returns a new descriptor, which nothing else owns, or -1.
         let slave = unsafe {
             libc::unlockpt(master.as_raw_fd());
             match libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) {
@@ -72,7 +72,7 @@ async fn follow_size(terminal: Option<OwnedFd>, mut sizes: watch::Receiver<Termi
     std::future::pending().await
 }
 
-/// Passes a stream on until its end, or until it is empty after the command has exited.
+/// Forwards a stream until it ends, or until it is drained after the command has exited.
 async fn pass_on(
     from: Option<pipe::Receiver>,
     piece: fn(Vec<u8>) -> OutputPiece,
@@ -84,7 +84,7 @@ async fn pass_on(
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     while left > 0 {
         let has_exited = exited.run_until_cancelled(from.readable()).await.is_none();
-        // Readiness may not have been noticed yet.
+        // After the exit, read directly, since tokio may not have noticed the readiness yet.
         let read = if has_exited {
             Ok(nix::unistd::read(&from, &mut buffer).unwrap_or(0))
         } else {

@@ -1,4 +1,4 @@
-//! The processes that a guard holds, and how they are ended when it has died.
+//! Tracks a guard's processes, and kills them if the guard dies.
 
 use crate::disk::data_dir::BackendsDir;
 use crate::inherited::adopt::pidfd;
@@ -17,17 +17,17 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tracing::{debug, warn};
 
-/// What is known of the thing that holds the backend.
+/// How a backend's processes are contained, as far as the guard has reported.
 enum Contained {
-    /// Nothing was started yet.
+    /// The guard has not reported it yet.
     Unknown,
-    /// The namespace's init, and a handle on it that is readable once the namespace is empty.
+    /// A PID namespace: its init's pid, and a pidfd that is readable once the namespace is empty.
     Namespace(i32, OwnedFd),
-    /// The namespace's init; its handle could not be had.
+    /// A PID namespace for whose init no pidfd could be opened.
     NamespaceByPid(i32),
     /// The namespace is empty.
     NamespaceGone,
-    /// No namespace.
+    /// A plain process tree, without a namespace.
     Tree,
 }
 
@@ -36,7 +36,7 @@ impl Contained {
         match handle {
             Ok(fd) => Self::Namespace(init_pid, fd),
             Err(e) if e.raw_os_error() == Some(libc::ESRCH) => Self::NamespaceGone,
-            // Too many open files, no memory, an old kernel: that says nothing about the init.
+            // Other errors (no descriptors, no memory, an old kernel) do not mean that the init is gone.
             Err(e) => {
                 warn!(init_pid, "no handle on a namespace's init: {e}");
                 Self::NamespaceByPid(init_pid)
@@ -45,18 +45,17 @@ impl Contained {
     }
 }
 
-/// The processes of one backend.
 pub(super) struct HeldProcesses<'a> {
     dirs: &'a BackendsDir,
     family: &'a Family,
     backend: &'a str,
     contained: Contained,
-    /// For the end of the main process.
+    /// A pidfd that signals the main process's exit.
     main: Option<AsyncFd<OwnedFd>>,
     main_pid: Option<i32>,
-    /// When their guard was started, as `KnownGuard::started`.
+    /// The guard's start time, as in `KnownGuard::started`.
     since: u64,
-    /// Their port, if they have a network namespace of their own.
+    /// The backend's port, if it has its own network namespace.
     pub(super) isolated_port: Option<u16>,
 }
 
@@ -65,7 +64,7 @@ impl Held for HeldProcesses<'_> {
         let backend = self.backend;
         match report {
             Report::Contained { init_pid } => {
-                // An adopted guard has reported it long ago: the number may mean another process by now.
+                // An adopted guard replays an old report, so the pid may have been reused since.
                 let is_gone = match guard {
                     GuardProcess::Adopted(guard) => guard.has_child(*init_pid).is_ok_and(|is_init| !is_init),
                     GuardProcess::Child(_) => false,
@@ -85,11 +84,11 @@ impl Held for HeldProcesses<'_> {
             }
             Report::Started { pid } => {
                 self.main_pid = Some(*pid);
-                // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
+                // SAFETY: an `OwnedFd` keeps the same open descriptor until it is dropped.
                 let main = pidfd(*pid).and_then(|fd| unsafe {
                     AsyncFd::register_with_interest(fd, Interest::READABLE).map_err(Into::into)
                 });
-                // Without it a guard that is stopped keeps its key, and nothing worse.
+                // Without the pidfd, the only harm is that a stopped guard keeps the key held.
                 self.main = main.inspect_err(|e| debug!(backend, "its end is not seen: {e}")).ok();
                 return self
                     .isolated_port
@@ -106,7 +105,6 @@ impl Held for HeldProcesses<'_> {
 }
 
 impl<'a> HeldProcesses<'a> {
-    /// Nothing was started yet, or it is not known yet.
     pub(super) fn new(dirs: &'a BackendsDir, family: &'a Family, backend: &'a str, since: u64) -> Self {
         Self {
             dirs,
@@ -120,10 +118,9 @@ impl<'a> HeldProcesses<'a> {
         }
     }
 
-    /// After the guard's death: waits until the kernel or this drone has ended what the guard held. `is_adopted`: an earlier
-    /// drone has started the guard.
+    /// Kills the processes of a dead guard and waits for them. `is_adopted` marks an earlier drone's guard.
     pub(super) async fn end(mut self, is_adopted: bool) -> Left {
-        // The orphans of an inherited guard do not come to this process, so only marks identify them.
+        // An inherited guard's orphans are not reparented to this process, so only marks identify them.
         let may_miss = is_adopted && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,
@@ -138,9 +135,9 @@ impl<'a> HeldProcesses<'a> {
         if may_miss { Left::Unknown } else { Left::Nothing }
     }
 
-    /// The init dies with its guard, but is gone only when everything in its namespace is reaped.
+    /// Waits for the namespace's init, which is killed with its guard but exits only after all is reaped.
     async fn wait_for_namespace(&self, init_pid: i32, fd: OwnedFd) {
-        // SAFETY: an OwnedFd is the same open descriptor until it is dropped.
+        // SAFETY: an `OwnedFd` keeps the same open descriptor until it is dropped.
         let init = match unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) } {
             Ok(init) => init,
             Err(e) => {
@@ -177,7 +174,7 @@ impl<'a> HeldProcesses<'a> {
         }
     }
 
-    /// Reaps the main process, which this one has inherited from the guard. Its pid is unknown if the guard
+    /// Reaps the main process, which the drone has inherited from the guard. Its pid is unknown if the guard
     /// was killed between the fork and its report.
     fn reap_main(&self) {
         match self.main_pid {

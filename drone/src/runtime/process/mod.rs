@@ -1,4 +1,4 @@
-//! Backends as processes of this machine, each under a guard process.
+//! Runs backends as processes of this machine, each under a guard process.
 
 mod cgroup_name;
 mod code_path;
@@ -44,11 +44,10 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
-/// `PATH` of a backend if the drone has none.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Names the directory of a backend's `mount` in its environment.
+/// The environment variable that gives a backend the directory of its `mount`.
 const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
-/// Longest time for which a key is renewed while its files are given to the backend's user.
+/// Timeout for changing the owner of a key's files, during which the key is renewed.
 const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 
 /// A backend's [`Arm::mount_base`] and [`Arm::mount`].
@@ -58,7 +57,7 @@ struct Mounts {
     own: Option<PathBuf>,
 }
 
-/// What is ready before a backend's guard is started.
+/// The resources that are set up before a backend's guard is started.
 struct Prepared {
     mounts: Mounts,
     socket: Option<Bound>,
@@ -66,31 +65,30 @@ struct Prepared {
     guard_log: File,
 }
 
-/// Runs backends as processes of this machine, each below a guard.
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
     clock: DroneClock,
     dirs: BackendsDir,
     family: Family,
     meter: Meter,
-    /// The program that runs as guard. Tests, which run inside a program that is none, name another.
+    /// The program to run as the guard. Tests override it, since their own binary is not a guard.
     pub guard_program: PathBuf,
-    /// The backends' limit of open files, where it is not the drone's.
+    /// The backends' limit on open files, if it differs from the drone's.
     pub(crate) open_files: Option<OpenFiles>,
-    /// The directory that holds those of all backends, if it is hidden from them; each sees its own working directory alone.
-    /// A backend that cannot have this and a PID namespace is then not started.
+    /// The data directory, if it is hidden so that each backend sees only its own working directory. A
+    /// backend that cannot get this and a PID namespace is then not started.
     pub hidden: Option<PathBuf>,
-    /// Whether `hidden` is set, and both hiding and a PID namespace were tried with success.
+    /// True if `hidden` is set and the probes of hiding and of PID namespaces have succeeded.
     pub contains: bool,
-    /// Whether a backend with limits may get a control group beside the drone's.
+    /// Whether a backend with limits may get a cgroup beside the drone's.
     pub(crate) sibling_cgroups: bool,
     /// Backends get their `mount` below this directory. A backend user or isolation hides the rest of it.
     pub(crate) mount_base: Option<PathBuf>,
     /// Every backend runs as this `USER[:GROUP]`.
     pub(crate) backend_user: Option<String>,
-    /// For backends with files.
+    /// The fixed path and host name that backends with files see.
     pub(crate) same_machine: SameMachine,
-    /// Where backends see their code, if not at its own path.
+    /// The mount point of backends' code, or `None` if they see it at its real path.
     pub(crate) code_at: Option<PathBuf>,
     /// Whether guards listen for commands.
     pub(crate) takes_commands: bool,
@@ -99,7 +97,6 @@ pub struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    /// Keeps each backend's directory below `dirs`.
     pub fn new(clock: DroneClock, dirs: BackendsDir) -> io::Result<Self> {
         Ok(Self {
             clock,
@@ -185,7 +182,7 @@ impl ProcessRuntime {
             .collect();
         env.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
         if process.user.is_some() || attached.is_some() {
-            // The drone's is another user's, or read-only.
+            // Do not pass on the drone's `HOME`, which would be another user's or read-only.
             env.remove("HOME");
         }
         env.entry("HOME".to_owned()).or_insert_with(|| paths.work.to_string_lossy().into_owned());
@@ -277,7 +274,7 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
-            // A drone that is not root owns all that it has downloaded.
+            // A root drone defaults to root. Any other drone already owns the files that it has downloaded.
             let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
             if let Some((files, user)) = spec.files.as_ref().zip(user) {
                 let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);
@@ -300,7 +297,7 @@ impl ProcessRuntime {
         let attached = self.attach(&spec, desired.clone(), &observations);
         let prepared = tokio::select! {
             prepared = try_join(attached, prepared) => prepared,
-            // The disk may hang.
+            // Let termination interrupt the preparation, since the disk may hang.
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
@@ -326,13 +323,13 @@ impl ProcessRuntime {
         desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) {
-        // What it was told before stands; only changes are passed on.
+        // The guard already has the initial desired state, so only changes are sent.
         let first = *desired.borrow();
         let left = self.watch(&id, Guard::adopted(link), desired, first, &observations).await;
         tell(&observations, left.into()).await;
     }
 
-    /// Watches over a backend until nothing is left that can be found.
+    /// Supervises a backend until none of its processes can be found.
     async fn watch(
         &self,
         backend: &str,

@@ -1,16 +1,17 @@
-//! Makes a move look like a restart to a process with files: the same path and host name, but other pids.
+//! Gives processes with files the same path and host name on every drone, so that a move looks like a
+//! restart.
 
 use holdfast_guard::{LAST_PID_FILE, probe_host_name};
 use std::fs::{self, File};
 use std::path::PathBuf;
 use tracing::warn;
 
-/// The same for all keys, so that what programs have stored also holds in a fork.
+/// The path of the files. It is the same for all keys, so that stored paths stay valid in a fork.
 const FILES_PATH: &str = "/run/holdfast-data";
-/// The one name that resolves on every machine. Many programs fail if their own does not.
+/// The only host name that resolves on every machine. Many programs fail if their own does not resolve.
 const HOST_NAME: &str = "localhost";
 
-/// What is absent is as the drone's machine has it.
+/// The path and host name for backends with files. `None` means the machine's real value.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SameMachine {
     pub files_at: Option<PathBuf>,
@@ -18,7 +19,7 @@ pub(crate) struct SameMachine {
 }
 
 impl SameMachine {
-    /// Finds out what this drone can give, and warns of the rest.
+    /// Probes which of the two this drone can provide, and warns about the rest.
     pub fn probe(has_namespaces: bool) -> Self {
         if !has_namespaces {
             warn!(

@@ -1,4 +1,4 @@
-//! Reads the warning with which a guard begins the output of a backend whose command looks wrong.
+//! Reads the warning that a guard writes at the top of a backend's output if its command looks wrong.
 
 use crate::disk::{disk_tasks, small_files};
 use holdfast_agent::Content;
@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The backend's key is not free until this read is over, and the disk may hang.
+/// Timeout for the read, which delays the key's release and may hang on the disk.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn read(output_log: PathBuf) -> Option<String> {

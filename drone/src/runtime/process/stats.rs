@@ -1,4 +1,4 @@
-//! What the processes of a backend use, in Plane's `BackendMetrics`.
+//! Reports the resource usage of a backend's processes as Plane's `BackendMetrics`.
 //!
 //! The figures come from `/proc`, because most backends have no cgroup that counts memory. All backends report at the same
 //! moments, so that one scan serves them all.
@@ -15,38 +15,36 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// How often a backend's use is reported.
 const INTERVAL: Duration = Duration::from_secs(30);
-/// Time between two measurements until the first report.
+/// Interval between measurements until the first report.
 const INTERVAL_FIRST: Duration = Duration::from_secs(5);
-/// How long a scan is reused.
 const SCAN_VALID: Duration = Duration::from_secs(2);
-/// The kernel's ticks, as `/proc` has them, in nanoseconds.
+/// The length of a clock tick in `/proc`.
 const TICK_NS: u64 = 10_000_000;
-/// A backend's supervisors. Only the CPU time of their reaped children counts as the backend's.
+/// The names of a backend's supervisors. Only their reaped children's CPU time counts as the backend's.
 const SUPERVISORS: [&str; 3] = ["holdfast-guard", "holdfast-init", "holdfast-deputy"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Used {
     cpu_ticks: u64,
     resident_pages: u64,
-    /// Those of the resident pages that belong to files or to shared memory.
+    /// The resident pages that belong to files or shared memory.
     file_pages: u64,
 }
 
-/// All processes at one moment.
+/// A snapshot of all processes.
 #[derive(Debug, Default)]
 struct Scan {
     used: HashMap<i32, Used>,
     children: HashMap<i32, Vec<i32>>,
-    /// Of all CPUs since the boot, idle time included.
+    /// The ticks of all CPUs since boot, including idle time.
     machine_ticks: u64,
 }
 
 impl Scan {
     fn read() -> Option<Self> {
         let machine = std::fs::read_to_string("/proc/stat").ok()?;
-        // The fields that a container engine adds up.
+        // Sum the same fields as a container engine does.
         let ticks =
             machine.split_ascii_whitespace().skip(1).take(7).filter_map(|field| field.parse::<u64>().ok());
         let mut scan = Self { machine_ticks: ticks.sum(), ..Self::default() };
@@ -60,7 +58,7 @@ impl Scan {
         Some(scan)
     }
 
-    /// Takes a process's files as proc(5) describes them, unless they are not understood.
+    /// Adds a process from its `stat` and `statm` files (see proc(5)). Returns `None` if they do not parse.
     fn add(&mut self, pid: i32, stat: &str, statm: &str) -> Option<()> {
         let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
         let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3)?.parse::<u64>().ok();
@@ -75,7 +73,7 @@ impl Scan {
         Some(())
     }
 
-    /// The sum over a process and its descendants.
+    /// Sums the usage of `root` and its descendants.
     fn of_tree(&self, root: i32) -> Used {
         let (mut sum, mut pending) = (Used::default(), vec![root]);
         while let Some(pid) = pending.pop() {
@@ -83,7 +81,7 @@ impl Scan {
             sum.cpu_ticks += used.cpu_ticks;
             sum.resident_pages += used.resident_pages;
             sum.file_pages += used.file_pages;
-            // A number that was reused during the scan can make the root its own descendant.
+            // A pid that was reused during the scan can make the root its own descendant.
             pending.extend(self.children.get(&pid).into_iter().flatten().filter(|child| **child != root));
         }
         sum
@@ -94,7 +92,7 @@ impl Scan {
 #[derive(Debug, Clone)]
 pub(super) struct Meter {
     began: Instant,
-    /// The last scan, and when it ended. Locked during a scan, so that one that hangs is not begun again.
+    /// The last scan and its end time. Locked during a scan, so that hung scans do not pile up.
     latest: Arc<Mutex<Option<(Instant, Scan)>>>,
 }
 
@@ -103,7 +101,8 @@ impl Meter {
         Self { began: Instant::now(), latest: Arc::default() }
     }
 
-    /// What a guard's tree has used at the next multiple of `interval`, and the machine's ticks at that time.
+    /// Waits for the next multiple of `interval`, and returns the usage of `guard`'s tree and the machine's
+    /// ticks.
     async fn measure(&self, guard: i32, interval: Duration) -> Option<(Used, u64)> {
         sleep(interval - Duration::from_nanos_u128(self.began.elapsed().as_nanos() % interval.as_nanos()))
             .await;
@@ -119,7 +118,7 @@ impl Meter {
         Some((scan.of_tree(guard), scan.machine_ticks))
     }
 
-    /// Periodically reports the usage of a guard's descendants, whose cgroups `group` names. Never returns.
+    /// Periodically reports the usage of a guard's descendants. `group` names their cgroup. Never returns.
     pub(super) async fn tell_use(
         &self,
         (backend, group): (&str, &str),
@@ -129,7 +128,7 @@ impl Meter {
         let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else { std::future::pending().await };
         let page_bytes = page_bytes.unsigned_abs();
         let limit = || memory_cgroup_of(group).and_then(|dir| cgroup_limit(&dir)).or_else(machine_bytes);
-        // The first figures are only to count on from.
+        // The first sample is only the baseline for the CPU counters.
         let (mut last, mut interval, mut mem_limit) = (None, INTERVAL_FIRST, None);
         loop {
             let Some((used, machine_ticks)) = self.measure(guard, interval).await else { continue };
@@ -150,7 +149,7 @@ impl Meter {
                 sys_cpu: machine_ticks.saturating_sub(machine_before).saturating_mul(TICK_NS),
             };
             if let Ok(metrics) = serde_json::to_value(metrics) {
-                // Figures that there is no room for are replaced by the next ones.
+                // Drop the sample if the channel is full. The next one supersedes it.
                 let _ = observations.try_send(Observation::Metrics(metrics));
             }
         }
