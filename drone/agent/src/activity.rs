@@ -1,4 +1,4 @@
-//! Tracks which backends have open TCP connections, and decides what to tell the controllers.
+//! Tracks which backends have open TCP connections, and reports them to the controllers as busy or idle.
 //!
 //! ```text
 //!   every second:  /proc/net/tcp{,6} ──look──▶ PortActivity of each port ──▶ Tracker ──BackendActivity──▶ controller
@@ -12,10 +12,9 @@
 //!    began. After a poll that fails or hangs, the backend counts as busy until one succeeds.
 //! 2. A notice is resent until it is acknowledged, always with the current state. After a reconnect all
 //!    notices are sent again, unless the session is resumed.
-//! 3. `activity_id` grows with each message for as long as the process lives, over all sessions, so that a controller can
-//!    tell a notice that another one has overtaken.
-//! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other are one notice, not many.
-//! 5. The work of a call grows with the backends that it is about, not with all of them.
+//! 3. `activity_id` grows with each message across all sessions, so that a controller can detect stale ones.
+//! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other cause only one notice.
+//! 5. The cost of a call depends on the backends that it affects, not on their total number.
 //! 6. A backend that has asked to stay awake counts as having one more connection for that time.
 
 use crate::tables::{Schedule, Table};
@@ -24,32 +23,30 @@ use holdfast_api::limits::ACTIVITIES_MAX;
 use holdfast_types::backoff::Backoff;
 use std::collections::BTreeSet;
 
-/// A backend that had a connection is said to be idle after this long without one, in milliseconds.
+/// How long a backend must be without a connection to be reported idle.
 pub const IDLE_AFTER_MS: i64 = 2_000;
 /// Backoff for unacknowledged notices.
 const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
-/// What the last look has found says nothing any more after this long, in milliseconds: looks may hang.
+/// How long a poll's result stays valid, since the next poll may hang.
 const POLL_VALID_MS: i64 = 5_000;
 
-/// What was seen of a port.
+/// The result of polling one port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortActivity {
-    /// Open connections.
     pub open: u64,
-    /// How long ago the last one ended whose end is remembered, in milliseconds.
+    /// The time since the last connection closed, if the kernel still lists it.
     pub closed_ago_ms: Option<u64>,
 }
 
-/// Where a backend's connections are seen.
+/// The network namespace and port at which a backend's connections are polled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ScanTarget {
-    /// A process in the network namespace that the backend listens in; `None`: the drone's own.
+    /// A process in the backend's network namespace, or `None` for the drone's own namespace.
     pub pid: Option<i32>,
-    /// The port it listens on there.
     pub port: u16,
 }
 
-/// What is said of a backend. Times are of the clock that the caller gives.
+/// The activity state that is reported for a backend. Times are in drone time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Notice {
     /// The backend has connections, had one just now, or may have some since the last poll failed.
@@ -57,7 +54,7 @@ enum Notice {
     IdleSince(i64),
 }
 
-/// Something that was said and not acknowledged yet.
+/// A notice that has been sent but not acknowledged.
 #[derive(Debug, Clone, Copy)]
 struct Sent {
     activity_id: i64,
@@ -70,18 +67,18 @@ struct Sent {
 struct Watched {
     token: u64,
     first_seen_ms: i64,
-    /// The last look that succeeded.
+    /// The time of the last successful poll.
     polled_at_ms: i64,
     open: u64,
-    /// The last look failed.
+    /// True if the last poll failed.
     unseen: bool,
-    /// When a connection was last open, as far as it was seen.
+    /// The last time at which a connection is known to have been open.
     active_ms: Option<i64>,
     acknowledged: Option<Notice>,
-    /// What was said last, and the first message that said so.
+    /// The last notice sent, with the id of the first message that carried it.
     said: Option<(i64, Notice)>,
     sent: Option<Sent>,
-    /// When a controller wants to hear once more how long it has been idle, after a new look.
+    /// When to resend the idle time at a controller's request, after a fresh poll.
     ask_at_ms: Option<i64>,
 }
 
@@ -94,17 +91,17 @@ impl Watched {
         Notice::IdleSince(self.active_ms.unwrap_or(self.first_seen_ms))
     }
 
-    /// Whether the latest look has failed, or was too long ago.
+    /// Returns true if the last poll failed or is stale.
     fn is_unseen(&self, now_ms: i64) -> bool {
         self.unseen || now_ms.saturating_sub(self.polled_at_ms) > POLL_VALID_MS
     }
 
-    /// When something has to be said of it next, if nothing else is seen of it.
+    /// Returns when this backend's next notice is due, assuming that no poll changes its state.
     fn due_at(&self, now_ms: i64) -> Option<i64> {
         let notice = self.notice(now_ms);
         match self.sent {
             Some(sent) if sent.notice != notice => return Some(now_ms),
-            // Another notice in flight has to be followed by this one, even if this one was known before it.
+            // With nothing in flight, send the notice unless the controller has already acknowledged it.
             None if self.acknowledged != Some(notice) => return Some(now_ms),
             _ => {}
         }
@@ -119,21 +116,21 @@ impl Watched {
     }
 }
 
-/// What the controllers know, and must still learn, of backends' connections. Times are milliseconds.
+/// The activity of all backends, and which notices the controllers have acknowledged. Times are in ms.
 #[derive(Debug, Default)]
 pub struct Tracker {
     backends: Table<String, Watched>,
-    /// When something has to be said of each backend next.
+    /// When each backend's next notice is due.
     due: Schedule<String>,
     /// The backends of each message that is in flight.
     in_flight: Table<i64, BTreeSet<String>>,
-    /// Until when backends have asked to stay awake. They need not be ready, and thus watched.
+    /// The time until which each backend stays awake. Separate from `backends`, since it need not be ready.
     awake_until: Table<String, i64>,
     last_id: i64,
 }
 
 impl Tracker {
-    /// Records a poll of a ready backend; `None` if it failed. Idle time counts from the first poll at most.
+    /// Records a poll of a ready backend (`None` if it failed). Idle time before the first poll is ignored.
     pub fn seen(&mut self, backend: &str, token: u64, seen: Option<PortActivity>, now_ms: i64) {
         if self.backends.get(backend).is_some_and(|known| known.token != token) {
             self.forget(backend);
@@ -151,7 +148,7 @@ impl Tracker {
                 // A connection may have closed at any time since the previous poll, or been missed by a
                 // failed one. Assume the latest time.
                 _ if seen.open > 0 || was_open || was_unseen => Some(now_ms),
-                // Connections from before the first poll are readiness probes, or the port's last user's.
+                // Ignore connections from before the first poll: readiness probes or the port's last user.
                 Some(ago_ms) => {
                     let ago_ms = i64::try_from(ago_ms).unwrap_or(i64::MAX);
                     Some(now_ms.saturating_sub(ago_ms)).filter(|at_ms| *at_ms > watched.first_seen_ms)
@@ -161,20 +158,20 @@ impl Tracker {
             watched.active_ms = watched.active_ms.max(active_ms);
             if watched.ask_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
                 watched.ask_at_ms = None;
-                // To be said although it is known.
+                // Forget the acknowledgement, so that the notice is sent again.
                 watched.acknowledged = None;
             }
         }
         self.plan(backend, now_ms);
     }
 
-    /// A backend is in use until then, whatever it has asked for before.
+    /// Marks a backend as in use until `until_ms`, replacing any earlier request.
     pub fn keep_awake(&mut self, backend: &str, until_ms: i64, now_ms: i64) {
         self.awake_until.insert(backend.to_owned(), until_ms);
         if let Some(watched) = self.backends.get_mut(backend)
             && until_ms > now_ms
         {
-            // An order to end it may arrive before the next poll.
+            // Mark it busy now, since an idle termination may arrive before the next poll.
             watched.open = watched.open.max(1);
             self.plan(backend, now_ms);
         }
@@ -184,7 +181,6 @@ impl Tracker {
         self.awake_until.get(backend).is_some_and(|until_ms| *until_ms > now_ms)
     }
 
-    /// A backend has ended.
     pub fn forget(&mut self, backend: &str) {
         self.awake_until.remove(backend);
         if let Some(Watched { sent: Some(sent), .. }) = self.backends.remove(backend) {
@@ -193,7 +189,7 @@ impl Tracker {
         self.due.set(&backend.to_owned(), None);
     }
 
-    /// A new session: everything is said again at once.
+    /// Schedules all notices to be sent again at once, for a new session.
     pub fn connected(&mut self, now_ms: i64) {
         self.in_flight = Table::default();
         for (backend, watched) in self.backends.iter_mut() {
@@ -204,7 +200,7 @@ impl Tracker {
         }
     }
 
-    /// A resumed session: what was not acknowledged is said again at once.
+    /// Schedules the unacknowledged notices to be sent again at once, for a resumed session.
     pub fn resumed(&mut self, now_ms: i64) {
         for backend in std::mem::take(&mut self.in_flight).iter().flat_map(|(_, backends)| backends) {
             if let Some(watched) = self.backends.get_mut(backend) {
@@ -214,7 +210,7 @@ impl Tracker {
         }
     }
 
-    /// What has to be said now; at most [`ACTIVITIES_MAX`] backends, so more may have to be said after it.
+    /// Returns the notices that are due, for at most [`ACTIVITIES_MAX`] backends. Call it until it is `None`.
     pub fn message(&mut self, now_ms: i64) -> Option<BackendActivity> {
         let activity_id = self.last_id + 1;
         let mut backends = Vec::new();
@@ -234,7 +230,7 @@ impl Tracker {
                 };
                 let (connections, idle_ms) = match notice {
                     Notice::Busy => (watched.open.max(1), 0),
-                    // Only as far as was looked: someone may have connected since.
+                    // Count idle time only up to the last poll, since a client may have connected after it.
                     Notice::IdleSince(at_ms) => {
                         (0, watched.polled_at_ms.saturating_sub(at_ms).max(0).unsigned_abs())
                     }
@@ -261,7 +257,7 @@ impl Tracker {
         Some(BackendActivity { activity_id, backends })
     }
 
-    /// A controller has recorded a message. It wants to hear of `again` once more later.
+    /// Records the acknowledgement of a message. `again` lists the backends to report once more later.
     pub fn acknowledged(&mut self, activity_id: i64, again: &[AskAgain], now_ms: i64) {
         for backend in self.in_flight.remove(&activity_id).unwrap_or_default() {
             if let Some(watched) = self.backends.get_mut(&backend)
@@ -278,8 +274,8 @@ impl Tracker {
         }
     }
 
-    /// Whether a backend may have had a connection since notice `activity_id` reported it idle. If so, its
-    /// current state has been sent since, or is sent next.
+    /// Returns true if a backend may have had a connection since notice `activity_id` reported it idle. If
+    /// so, its current state has already been sent or is sent next.
     pub fn was_used_since(&mut self, backend: &str, activity_id: i64, now_ms: i64) -> bool {
         let was_used = self.backends.get(backend).is_some_and(|watched| {
             let notice = watched.notice(now_ms);
@@ -289,7 +285,7 @@ impl Tracker {
         was_used || self.is_awake(backend, now_ms)
     }
 
-    /// When [`Tracker::message`] next has something to say: a moment that may have passed, or none.
+    /// Returns when [`Tracker::message`] next has a notice to send, which may be in the past.
     pub fn next_wake(&self) -> Option<i64> {
         self.due.next()
     }

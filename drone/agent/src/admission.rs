@@ -1,61 +1,59 @@
-//! Which spawns a drone accepts. Pure.
+//! Decides which spawns a drone accepts. Does no IO.
 //!
 //! Invariants:
 //!
-//! 1. A backend id is started at most once in a process: an id that was accepted is remembered until the spawn's own
-//!    `soft_terminate_at` has passed, even if the backend has ended and its report is acknowledged. A repeated spawn may
-//!    arrive late from a controller that lags behind; after that moment its deadline refuses it, or the backend's directory
-//!    if the deadline was computed from a later heartbeat and lies a little later. A spawn that was reported without
-//!    having a directory is remembered until no repetition can be in time.
-//! 2. A spawn whose `soft_terminate_at` has passed, or whose deadlines cannot stem from a heartbeat of this process, is
-//!    not started.
+//! 1. A process starts a backend id at most once. An accepted id is remembered until its spawn's
+//!    `soft_terminate_at`, even after the backend has ended, since a lagging controller may resend the spawn.
+//!    A later duplicate is refused by its deadline, or by the backend's directory if its deadline is a little
+//!    later. A spawn that was reported without a directory is remembered until no duplicate can be in time.
+//! 2. A spawn is not started after its `soft_terminate_at`, or with deadlines from another process's clock.
 //! 3. Only a spawn with deadlines from this process's clock may be reported as ended. An earlier process may
 //!    have started any other, which would still run under its guard.
-//! 4. A backend whose end was asked for before its spawn was taken is not started. The two come in order, but a spawn may
-//!    be put off and come again after the end was acknowledged.
-//! 5. A spawn that cannot be remembered is neither started nor reported: if it were reported as ended, its key would be
-//!    free, and the same spawn could be started later.
+//! 4. A backend is not started if its termination was requested first. That happens when a spawn is deferred
+//!    and resent after the termination was acknowledged.
+//! 5. A spawn that cannot be remembered is neither started nor reported. Reporting it as ended would free its
+//!    key, although a duplicate could still be started.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationReason};
 
-/// Most backends of one drone, running or remembered; and as many again whose end came first.
+/// Limit on a drone's running or remembered backends, and separately on terminations that precede a spawn.
 pub const BACKENDS_MAX: usize = 20_000;
 
-/// What to do with a spawn.
+/// The decision about a spawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// Start it. Its id is remembered.
+    /// Start the backend. Its id is now remembered.
     Start,
-    /// Known already: change nothing.
+    /// The spawn is a duplicate, so change nothing.
     Repeated,
-    /// Its time has run out: report that it was not started.
+    /// The soft deadline has passed, so report that the backend was not started.
     TooLate,
     /// The deadlines may be from another process's clock, whose guard may run the backend. Start nothing and
     /// report nothing, so that the key expires.
     NotOurTime,
-    /// Its end was asked for before: report that it was not started.
+    /// Termination was requested before the spawn, so report that the backend was not started.
     Ended(TerminationReason),
-    /// [`BACKENDS_MAX`] is reached: neither report nor acknowledge it. It comes again.
+    /// [`BACKENDS_MAX`] is reached, so neither report nor acknowledge the spawn. The controller resends it.
     Full,
 }
 
-/// Ids that were accepted, and how long they must be remembered.
+/// Remembers accepted backend ids for as long as duplicate spawns can arrive.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// Backend to the `soft_terminate_at` of its spawn.
+    /// The `soft_terminate_at` of each accepted backend's spawn.
     accepted: Table<String, i64>,
-    /// When an accepted id whose backend is over is forgotten.
+    /// When to forget the id of each finished backend.
     forget_at: Schedule<String>,
-    /// Backends whose ends were asked for before their spawns were taken, and why.
+    /// The reason of each termination that was requested before its backend's spawn.
     ended: Table<String, TerminationReason>,
-    /// Until when that is remembered.
+    /// When to forget each entry of `ended`.
     ended_until: Schedule<String>,
 }
 
 impl Admission {
-    /// Judges a spawn for this incarnation, and remembers the id if it is to be started. `lease` is its key's, if it is known.
+    /// Decides on a spawn, and remembers the id if it is to be started. `lease` is the key's, if known.
     pub fn judge(
         &mut self,
         backend: &str,
@@ -82,8 +80,8 @@ impl Admission {
         Verdict::Start
     }
 
-    /// Remembers a request to end an unknown backend until no earlier spawn of it can still be started.
-    /// Returns false if there is no room.
+    /// Remembers the termination of an unknown backend for as long as its spawn could still be started.
+    /// Returns false if the table is full.
     #[must_use]
     pub fn end_first(
         &mut self,
@@ -105,29 +103,29 @@ impl Admission {
         true
     }
 
-    /// Whether this process or an earlier one has accepted the backend's spawn, as far as that is remembered.
+    /// Returns true if this process or an earlier one is remembered to have accepted the backend's spawn.
     pub fn has_accepted(&self, backend: &str) -> bool {
         self.accepted.contains(backend)
     }
 
-    /// An accepted spawn was given up, and may have left no directory that refuses a repetition.
+    /// Remembers an abandoned spawn for longer, since it may have left no directory to refuse a duplicate.
     pub fn gave_up(&mut self, backend: &str, lease: Option<LeaseConfig>, now_ms: i64) {
         self.accepted.insert(backend.to_owned(), latest_soft_terminate_at(lease, now_ms));
     }
 
-    /// An earlier process has taken it on; its spawn may still be repeated until this moment.
+    /// Remembers an earlier process's backend, whose spawn may be resent until `soft_terminate_at`.
     pub fn adopted(&mut self, backend: &str, soft_terminate_at: i64) {
         self.accepted.insert(backend.to_owned(), soft_terminate_at);
     }
 
-    /// The backend has ended and its report is acknowledged: remember the id only as long as it is needed.
+    /// Schedules the id of a backend whose end is acknowledged to be forgotten at its soft deadline.
     pub fn finished(&mut self, backend: &str) {
         if let Some(until) = self.accepted.get(backend) {
             self.forget_at.set(&backend.to_owned(), Some(*until));
         }
     }
 
-    /// Forgets what need not be remembered any more.
+    /// Forgets the expired entries.
     pub fn tidy(&mut self, now_ms: i64) {
         while let Some(backend) = self.forget_at.pop_due(now_ms) {
             self.accepted.remove(&backend);
@@ -137,15 +135,15 @@ impl Admission {
         }
     }
 
-    /// Ids that are remembered, and ends that came first.
+    /// Returns the numbers of accepted ids and of early terminations.
     #[cfg(test)]
     pub(crate) fn sizes(&self) -> (usize, usize) {
         (self.accepted.len(), self.ended.len())
     }
 }
 
-/// Whether the deadlines count from a past moment. That may precede the start of this process, since a resent
-/// spawn counts from its acquisition.
+/// Returns true if the deadlines are ordered and count from a past moment. That moment may precede the start
+/// of this process, since a resent spawn counts from its key's acquisition.
 fn is_of_our_time(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
     let acquired_at =
         |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);
@@ -154,7 +152,7 @@ fn is_of_our_time(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64)
         && lease.is_none_or(|lease| acquired_at(lease) <= now_ms)
 }
 
-/// The latest soft deadline of any spawn whose key is already acquired, and so counts from a past heartbeat.
+/// Returns the latest soft deadline that a spawn can have if its key was acquired by `now_ms`.
 fn latest_soft_terminate_at(lease: Option<LeaseConfig>, now_ms: i64) -> i64 {
     now_ms.saturating_add_unsigned(lease.map_or(EXPIRY_MS_MAX, |lease| lease.soft_terminate_ms))
 }

@@ -1,11 +1,11 @@
-//! One backend's states as the drone reports them. Pure: observations of the runtime and decisions to end the backend go
-//! in, the states to report and what the guard must do come out.
+//! The state machine of one backend. It takes the runtime's observations and decisions to terminate, and
+//! returns the states to report and the orders for the guard. Does no IO.
 //!
 //! Invariants:
 //!
 //! 1. Reported states only go forward in the order of [`BackendStatus`], each at most once.
 //! 2. `terminated` is reported only on [`Observation::Gone`]: nothing of the backend is left.
-//! 3. An end that has begun is never taken back; it can only turn from soft to hard.
+//! 3. A termination is never cancelled. It can only escalate from soft to hard.
 
 use crate::activity::ScanTarget;
 use crate::clock::DroneClock;
@@ -14,34 +14,34 @@ use holdfast_api::{BackendState, BackendStatus, Deadlines, TerminationKind, Term
 use holdfast_types::guard::{EndNow, Report, Update};
 use std::net::SocketAddr;
 
-/// The exit code of a process that a signal has ended is the signal's number and this.
+/// The exit code of a process that was killed by a signal is this plus the signal's number.
 const SIGNAL_CODE: i32 = 128;
 
-/// Why a backend was not started whose deadline had passed, or whose end was asked for.
+/// The message for a backend that was not started because of its deadline or a termination request.
 pub(crate) const TOO_LATE: &str =
     "it was not started, because its key was to expire before, or its end was asked for";
 
-/// What the drone wants of a backend by now. Only the latest counts.
+/// The desired state of a backend. Each value supersedes the previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Desired {
-    /// The deadlines that stand, in drone time.
+    /// The current deadlines, in drone time.
     pub deadlines: Deadlines,
-    /// An end that has begun. It is not taken back.
+    /// The termination in progress, if any. It is never cancelled.
     pub end: Option<TerminationKind>,
-    /// When the grace of a soft end is over, in drone time; the hard deadline may come before.
+    /// The drone time at which a soft termination's grace period ends. The hard deadline may come first.
     pub kill_at: i64,
-    /// Time allowed for a kill to take effect, in milliseconds: the lease's, counted from the hard deadline.
+    /// The time that the lease allows for a kill to take effect, counted from the hard deadline.
     pub kill_ms: u64,
-    /// The lease's expiry, in milliseconds: no deadline lies further ahead.
+    /// The lease's ttl, which bounds how far ahead a deadline can be.
     pub expiry_ms: u64,
-    /// The backend has answered HTTP.
+    /// The backend has passed its readiness check.
     pub ready: bool,
-    /// How often the end was requested. Each request goes to the guard, which may have missed the last.
+    /// Counts termination requests, so that each is resent to the guard, which may have missed the last.
     pub deliveries: u64,
 }
 
 impl Desired {
-    /// What the backend's guard has to know of it.
+    /// Converts this state to an update for the backend's guard.
     pub fn update(&self, clock: DroneClock) -> Update {
         Update {
             soft_boot_ms: clock.to_boot_ms(self.deadlines.soft_terminate_at),
@@ -58,53 +58,52 @@ impl Desired {
     }
 }
 
-/// What a runtime, or the watch over a backend, has found out.
+/// An event that a runtime or a probe has observed about a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
-    /// What it needs is there; it is being started.
+    /// The backend's prerequisites are ready, and it is being started.
     Starting,
-    /// The backend runs; it does not answer yet.
+    /// The backend is running but not ready yet.
     Started,
-    /// The backend answers HTTP.
+    /// The backend has passed its readiness check.
     Ready,
-    /// The backend did not get ready in time; with what was looked for.
+    /// The backend did not become ready in time. The text describes the failed check.
     StartupTimeout(String),
-    /// Its command looks wrong, as this says. That is reported only if it fails before it is ready.
+    /// A warning that the command looks wrong, reported only if the backend fails before it is ready.
     Warning(String),
-    /// The backend was not started, because its time had run out.
+    /// The backend was not started, because its deadline had passed.
     StartedTooLate,
-    /// The backend could not be started, or its guard failed; with the reason.
+    /// The backend could not be started, or its guard failed, for this reason.
     Failed(String),
-    /// The backend must be terminated for this reason, which a new start of its key does not have.
+    /// The backend must be terminated for this reason, which a restart of its key resolves.
     Obsolete(String),
-    /// Its files take too much of the disk, as this says. A grace period would let it write on.
+    /// The backend's files are too large. It gets no grace period, in which it would keep writing.
     OutOfRoom(String),
-    /// Its guard began a graceful end at the soft deadline by itself.
+    /// The guard has begun a soft termination at the soft deadline.
     SoftDeadline,
-    /// Its guard began a graceful end for an earlier drone.
+    /// The guard has begun a soft termination that an earlier drone requested.
     EndAsked,
-    /// Its guard is killing it: grace is over, or the hard deadline has come.
+    /// The guard is killing the backend, at the end of the grace period or at the hard deadline.
     Killing,
-    /// The kernel has killed a process of it for lack of memory; with its limit in bytes.
+    /// The kernel has killed one of the backend's processes at this memory limit, in bytes.
     OutOfMemory(u64),
-    /// Its main process has ended.
+    /// The backend's main process has exited.
     Exited {
-        /// 128 + the signal if one ended it, as shells have it.
+        /// The exit code, or 128 plus the signal's number, as in a shell.
         code: Option<i32>,
-        /// The signal that ended it.
         signal: Option<i32>,
     },
-    /// Nothing is left, but the end was not observed: the machine has rebooted, or the guard was killed.
+    /// The backend is gone, but its exit was not observed: the machine rebooted, or the guard was killed.
     Lost,
-    /// Where its connections are seen, if not at its port on this machine.
+    /// Where to poll the backend's connections, if not at its port on this machine.
     ConnectionsAt(ScanTarget),
-    /// Its guard has this hard deadline, in milliseconds of `CLOCK_BOOTTIME`, or will be started with it.
+    /// The guard has, or will start with, this hard deadline, in milliseconds of `CLOCK_BOOTTIME`.
     Holds(i64),
-    /// What it uses, in the form that the controllers get.
+    /// The backend's resource usage, as JSON for the controllers.
     Metrics(serde_json::Value),
-    /// All processes that could be found were ended, but unidentifiable ones may be left.
+    /// All processes that could be found were killed, but unidentifiable ones may be left.
     MayBeLeft,
-    /// Nothing of it is left.
+    /// All the backend's processes are gone.
     Gone,
 }
 
@@ -117,17 +116,17 @@ impl From<Left> for Observation {
     }
 }
 
-/// What is left of a backend once all that can be found of it was ended.
+/// Whether processes may remain after all that could be found of a backend were killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Left {
-    /// Nothing, for certain.
+    /// The backend is certainly gone.
     Nothing,
-    /// Perhaps something that cannot be told from other processes. Its key has to expire.
+    /// Unidentifiable processes may remain, so the backend's key must be left to expire.
     Unknown,
 }
 
 impl Observation {
-    /// Translates a guard's report. A backend counts as gone only once its guard has ended too.
+    /// Converts a guard's report. `Report::Gone` is ignored: the runtime reports it once the guard is done.
     pub fn of(report: &Report) -> Option<Self> {
         match report {
             Report::Contained { .. } | Report::Grouped { .. } | Report::Uncontained { .. } | Report::Gone => {
@@ -150,19 +149,19 @@ impl Observation {
     }
 }
 
-/// What follows from an observation or a decision.
+/// The actions that result from an observation or a decision.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// States to report, in order.
     pub states: Vec<BackendState>,
-    /// The guard must begin this kind of end.
+    /// The kind of termination that the guard must begin, if any.
     pub end: Option<TerminationKind>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct End {
     kind: TerminationKind,
-    /// Of the first decision to end it.
+    /// The reason of the first decision to terminate.
     reason: TerminationReason,
 }
 
@@ -170,23 +169,23 @@ struct End {
 #[derive(Debug)]
 pub struct Lifecycle {
     address: SocketAddr,
-    /// The latest that was reported.
+    /// The last reported status.
     status: BackendStatus,
-    /// The latest before an end was begun.
+    /// The last status before termination began.
     status_alive: BackendStatus,
     end: Option<End>,
     exited: bool,
     exit_code: Option<i32>,
     signal: Option<i32>,
-    /// Why it ended, if no one decided to end it.
+    /// Why the backend ended, if that was not a deliberate termination.
     failure: Option<TerminationReason>,
-    /// What went wrong, for people.
+    /// A human-readable description of the failure.
     problem: Option<String>,
     warning: Option<String>,
 }
 
 impl Lifecycle {
-    /// A backend that was scheduled here, to answer at `address`.
+    /// Creates the lifecycle of a scheduled backend that will listen at `address`.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -202,14 +201,14 @@ impl Lifecycle {
         }
     }
 
-    /// The drone has taken it on.
+    /// Moves the backend to `loading`, once the drone has accepted it.
     pub fn begin(&mut self) -> Changes {
         let mut changes = Changes::default();
         self.advance(BackendState::Loading, &mut changes);
         changes
     }
 
-    /// The runtime has found something out.
+    /// Applies an observation, and returns the resulting changes.
     pub fn learn(&mut self, observation: Observation) -> Changes {
         let mut changes = Changes::default();
         let address = self.address;
@@ -237,12 +236,12 @@ impl Lifecycle {
             Observation::SoftDeadline if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::KeyExpired);
             }
-            // If the end was not noted, its reason is no longer known.
+            // Assume an external request, since without an end note the original reason is lost.
             Observation::EndAsked if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::External);
             }
             Observation::SoftDeadline | Observation::EndAsked => {}
-            // The guard kills the remains of a backend that has exited without a request from the drone.
+            // After an unrequested exit, the guard's cleanup of remaining processes is not a termination.
             Observation::Killing if self.exited && self.end.is_none() => {}
             Observation::Killing => {
                 let reason = self.end.map_or(TerminationReason::KeyExpired, |end| end.reason);
@@ -252,7 +251,6 @@ impl Lifecycle {
                 self.problem = Some(format!("it ran out of memory; memory_limit_bytes is {limit_bytes}"));
             }
             Observation::Lost => self.failure = Some(TerminationReason::Lost),
-            // No change of state.
             Observation::Holds(_)
             | Observation::Metrics(_)
             | Observation::ConnectionsAt(_)
@@ -276,7 +274,7 @@ impl Lifecycle {
         changes
     }
 
-    /// What went wrong, with the warning about its command if that may be the cause.
+    /// Returns the failure message, including the warning about the command if that may be the cause.
     fn explanation(&self) -> Option<String> {
         let warning = self.warning.as_ref().filter(|_| self.status_alive < BackendStatus::Ready);
         match (warning, self.end_reason().or(self.failure), &self.problem) {
@@ -293,7 +291,7 @@ impl Lifecycle {
         self.problem = Some(problem);
     }
 
-    /// Records why the backend is about to be ended. False if it is already ending or has exited.
+    /// Records why the backend is about to be terminated. Returns false if it is already ending or ended.
     pub fn blame(&mut self, problem: String) -> bool {
         let is_cause = self.end.is_none() && !self.exited && self.failure.is_none();
         if is_cause {
@@ -302,7 +300,7 @@ impl Lifecycle {
         is_cause
     }
 
-    /// Records a decision to end the backend.
+    /// Records a decision to terminate the backend, and returns the resulting changes.
     pub fn end(&mut self, kind: TerminationKind, reason: TerminationReason) -> Changes {
         let mut changes = Changes::default();
         if self.is_over() {
@@ -315,7 +313,7 @@ impl Lifecycle {
             (Some(End { kind: TerminationKind::Soft, reason: first }), TerminationKind::Hard) => {
                 self.end = Some(End { kind, reason: first });
             }
-            // Already being ended as firmly as that.
+            // An equally hard or harder termination is already in progress.
             (Some(_), _) => return changes,
         }
         changes.end = Some(kind);
@@ -332,17 +330,16 @@ impl Lifecycle {
         changes
     }
 
-    /// The end that has begun.
     pub fn end_kind(&self) -> Option<TerminationKind> {
         self.end.map(|end| end.kind)
     }
 
-    /// Why the first end was begun.
+    /// Returns the reason of the first termination.
     pub fn end_reason(&self) -> Option<TerminationReason> {
         self.end.map(|end| end.reason)
     }
 
-    /// Whether `terminated` was reported.
+    /// Returns true once `terminated` has been reported.
     pub fn is_over(&self) -> bool {
         self.status == BackendStatus::Terminated
     }

@@ -1,14 +1,14 @@
 //! The drone's clock.
 //!
-//! The drone's time is the wall clock read *once*, at the start of the process, plus what `CLOCK_BOOTTIME` has counted
-//! since: NTP steps do not touch it, and a suspended machine's leases run out while it sleeps. Guards, which outlive the
-//! drone, are given plain `CLOCK_BOOTTIME` instead.
+//! Drone time is the wall clock, read *once* at process start, plus the `CLOCK_BOOTTIME` elapsed since. NTP
+//! steps do not affect it, and leases keep running out while the machine is suspended. Guards outlive the
+//! drone, so they get plain `CLOCK_BOOTTIME` instead.
 //!
-//! Only the drone calls [`DroneClock::start`] and [`DroneClock::now_ms`]. The agent is told the time.
+//! Only the drone calls [`DroneClock::start`] and [`DroneClock::now_ms`]. The agent gets the time as input.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The drone's clock: see the module.
+/// Reads drone time, and converts between it and `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy)]
 pub struct DroneClock {
     /// Drone time minus `CLOCK_BOOTTIME`, in milliseconds; fixed for the life of the process.
@@ -16,7 +16,7 @@ pub struct DroneClock {
 }
 
 impl DroneClock {
-    /// Reads the wall clock, for the only time.
+    /// Starts the clock from the wall clock, which it never reads again.
     pub fn start() -> Self {
         let wall_ms = match SystemTime::now().duration_since(UNIX_EPOCH) {
             Ok(since) => i64::try_from(since.as_millis()).unwrap_or(i64::MAX / 2),
@@ -25,22 +25,21 @@ impl DroneClock {
         Self { offset_ms: wall_ms - boot_ms() }
     }
 
-    /// A clock whose drone time is `CLOCK_BOOTTIME` plus this, for tests and the simulation.
+    /// Creates a clock at `CLOCK_BOOTTIME` plus `offset_ms`, for tests and the simulation.
     pub fn with_offset(offset_ms: i64) -> Self {
         Self { offset_ms }
     }
 
-    /// Now, in milliseconds of drone time.
     pub fn now_ms(&self) -> i64 {
         self.of_boot_ms(boot_ms())
     }
 
-    /// The moment of drone time that is `boot_ms` of `CLOCK_BOOTTIME`, both in milliseconds.
+    /// Converts milliseconds of `CLOCK_BOOTTIME` to drone time.
     pub fn of_boot_ms(&self, boot_ms: i64) -> i64 {
         boot_ms.saturating_add(self.offset_ms)
     }
 
-    /// The moment of `CLOCK_BOOTTIME` that is `drone_ms` in drone time, both in milliseconds.
+    /// Converts drone time to milliseconds of `CLOCK_BOOTTIME`.
     pub fn to_boot_ms(&self, drone_ms: i64) -> i64 {
         drone_ms.saturating_sub(self.offset_ms)
     }

@@ -9,12 +9,12 @@
 //! Times are on `CLOCK_BOOTTIME` and belong to one boot, so neither the wall clock nor a reboot changes their
 //! meaning. The deadlines are the initial ones; the guard holds and reports the current ones.
 //!
-//! A record is one line that names its version and checksum, and one of JSON. One that does not fit is damaged; whatever
-//! its directory may have run is ended then, and its key expires.
+//! A record is one line with its version and checksum, and one line of JSON. If it is damaged, the backend's
+//! processes are killed and its key is left to expire.
 //!
 //! # How to change these files
 //!
-//! A drone can be replaced by the next version, and that by the earlier one again, while its backends run.
+//! A drone can be upgraded and rolled back while its backends run.
 //!
 //! - *A field* is added with `#[serde(default)]` and needs no new version: earlier drones ignore it.
 //! - *A variant* of an end's kind or reason needs none either: an earlier drone reads the note as a soft end.
@@ -29,97 +29,88 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
-/// Name of the record in the backend's directory.
 pub const JOURNAL: &str = "journal";
-/// Name of the note of an end in the backend's directory.
+/// The file name of the [`EndNote`] in the backend's directory.
 pub const END: &str = "end";
-/// Largest record, in bytes: a key's names, escaped, and little more.
+/// Maximum size of a record, which holds little more than a key's escaped names.
 pub const JOURNAL_BYTES_MAX: u64 = 64 * 1024;
-/// Largest outcome that is read, in bytes.
 pub const OUTCOME_BYTES_MAX: u64 = 1024 * 1024;
 /// The version in which journals are written. Version 1 differs only in that it never has a `lease`.
 pub const VERSION: u32 = 2;
-/// The oldest version of a journal, and the version of the note of an end.
+/// The oldest version of a journal, and the version of an [`EndNote`].
 const VERSION_FIRST: u32 = 1;
-/// What a record begins with, before its version.
+/// The prefix of a journal's header line, before its version.
 const HEAD: &str = "holdfast-journal ";
-/// What the note of an end begins with, before its version.
+/// The prefix of an end note's header line, before its version.
 const END_HEAD: &str = "holdfast-end ";
-/// Length of the checksum: hexadecimal digits.
 const CHECKSUM_DIGITS: usize = 8;
 
-/// A backend that was taken on.
+/// The journal's record of an accepted backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The boot whose moments these are.
+    /// The boot to which this record's times refer.
     pub boot_id: String,
-    /// The data id of the directory that it was started from; missing in what earlier releases have written.
+    /// The data id of the directory in which the backend was started. Absent in records of older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
     pub backend: String,
     pub key: KeyConfig,
     pub token: u64,
-    /// Where it has to listen.
+    /// The address on which the backend must listen.
     pub address: SocketAddr,
-    /// When it was to end softly, as of its start, in milliseconds of `CLOCK_BOOTTIME`.
+    /// The initial soft deadline, in milliseconds of `CLOCK_BOOTTIME`.
     pub soft_boot_ms: i64,
-    /// When it was to be killed, as of its start, in milliseconds of `CLOCK_BOOTTIME`.
+    /// The initial hard deadline, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
     /// The options without `lease` and `live`, which are stored in the fields below.
     #[serde(default)]
     pub options: RunOptions,
-    /// The backend was to be started only in a PID namespace or a container, so no process is overlooked.
+    /// The backend runs only in a PID namespace or a container, so none of its processes can escape.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contained: bool,
-    /// The backend was to be started as a container.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_container: bool,
-    /// The file that its guard holds a lock on: see [`crate::Evidence`].
+    /// The identity of the file that the guard locks: see [`crate::Evidence`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard_log: Option<FileId>,
-    /// The key's own timeline, if it has one.
+    /// The key's own lease timing, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-    /// The backend's liveness check, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
 }
 
-/// Identifies a file or a namespace within one boot, for as long as something uses it.
+/// A device and inode, which identify a file or namespace within one boot while it is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileId {
-    /// `st_dev`.
     pub device: u64,
-    /// `st_ino`.
     pub inode: u64,
 }
 
-/// Why a record cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The journal is not what was written.
+    /// The journal is corrupt.
     #[error("it is damaged: {0}")]
     Content(String),
-    /// There is none, though a guard runs.
+    /// The journal is missing although a guard is running.
     #[error("there is none, though a guard holds the directory")]
     Missing,
-    /// The journal names another backend than its directory.
+    /// The journal names a different backend than its directory.
     #[error("it is of backend {0}")]
     Other(String),
-    /// A newer drone has written it.
+    /// A newer drone wrote the journal, in this version.
     #[error("it has version {0}, of a newer holdfast-drone; this one reads up to {VERSION}")]
     Newer(u32),
 }
 
-/// An end that a controller asked for and that is durable, so that it can be acknowledged.
+/// The durable record of a controller's termination request, written before it is acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndNote {
-    /// The boot whose moments these are.
+    /// The boot to which `kill_boot_ms` refers.
     pub boot_id: String,
     pub kind: TerminationKind,
-    /// Why, as it is reported.
     pub reason: TerminationReason,
-    /// When the grace of a soft end is over, in milliseconds of `CLOCK_BOOTTIME`.
+    /// When a soft termination's grace period ends, in milliseconds of `CLOCK_BOOTTIME`.
     pub kill_boot_ms: i64,
 }
 
@@ -129,7 +120,7 @@ fn encode(head: &str, version: u32, content: &impl Serialize) -> Result<Vec<u8>,
     Ok(format!("{head}{version} {checksum:0CHECKSUM_DIGITS$x}\n{json}\n").into_bytes())
 }
 
-/// Reads what was kept, exactly.
+/// Decodes a record, verifying its header and checksum. Rejects versions above `newest`.
 fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<T, Damage> {
     let damaged = |what: &str| Damage::Content(what.to_owned());
     let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
@@ -152,24 +143,21 @@ fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<
 }
 
 impl Record {
-    /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         encode(HEAD, VERSION, self)
     }
 
-    /// Reads what was kept, exactly.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         decode(HEAD, VERSION, bytes)
     }
 }
 
 impl EndNote {
-    /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
         encode(END_HEAD, VERSION_FIRST, self)
     }
 
-    /// Decodes a note. An unreadable one still shows that an end was requested, and counts as a soft end
+    /// Decodes a note. An unreadable one still shows that termination was requested, and counts as a soft one
     /// whose grace period begins when the guard is found.
     fn read(content: &Content, boot_id: &str) -> Option<Self> {
         let unreadable = Self {
@@ -186,67 +174,65 @@ impl EndNote {
     }
 }
 
-/// What has become of a backend while no drone was there.
+/// The state of an inherited backend, according to its directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DirVerdict {
-    /// Its end was acknowledged, or it was never taken on.
+    /// The backend's end was acknowledged, or it was never accepted.
     Finished,
-    /// Its guard lives.
+    /// The backend's guard is alive.
     Guarded(Record),
-    /// Its guard has seen its end, and reported this.
+    /// The guard saw the backend end, and left these reports.
     Ended(Record, Vec<Report>),
-    /// The machine, certainly this one, was started again since: nothing of it is left.
+    /// This same machine has rebooted since, so the backend is certainly gone.
     OtherBoot(Record),
     /// The backend is from another boot, and may still run on another machine. Nothing can be reported.
     Elsewhere(Record),
     /// No guard holds the directory or has reported an end. The guard has died, or the directory was copied.
     Unguarded(Record),
-    /// A newer drone has started it, with a journal of this version, and its guard lives and will end it.
+    /// A newer drone started the backend, with this journal version. Its live guard will terminate it.
     Newer(u32),
-    /// The backend cannot be identified: whatever may be left is to be ended.
+    /// The journal is unusable, so any remaining processes must be killed.
     Damaged(Damage),
 }
 
-/// What is read of one file.
+/// The result of reading one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Content {
     #[default]
     None,
     Bytes(Vec<u8>),
-    /// The entry is no file (a directory, a FIFO), or cannot be a file that a drone has written.
+    /// The entry is not a regular file, but for example a directory, a FIFO or a symlink.
     NoFile,
 }
 
-/// What is found in a backend's directory.
+/// The contents of a backend's directory.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
     pub journal: Content,
-    /// A guard holds the directory.
+    /// A guard holds the directory's lock.
     pub guarded: bool,
     pub outcome: Content,
-    /// The note of an end.
+    /// The encoded [`EndNote`].
     pub end: Content,
 }
 
-/// This boot, and what tells records of other boots of this machine from those of other machines.
+/// The current boot and data id, which distinguish an earlier boot of this machine from another machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Boot {
-    /// This boot.
     pub id: String,
     /// The data id, which is valid on this machine only: see the drone's module `data_id`.
     pub data_id: String,
 }
 
-/// What a directory says of its backend.
+/// The interpretation of a backend's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
-    /// What has become of it.
     pub verdict: DirVerdict,
-    /// The end that was asked for, durably.
+    /// The recorded termination request, if any.
     pub end: Option<EndNote>,
 }
 
-/// Judges a directory.
+/// Determines the state of `backend` from the contents of its directory.
 pub fn judge(backend: &str, found: &Found, boot: &Boot) -> Judged {
     Judged { verdict: verdict(backend, found, boot), end: EndNote::read(&found.end, &boot.id) }
 }
@@ -267,7 +253,7 @@ fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     if record.boot_id != boot.id {
         let same_machine = record.data_id.as_ref() == Some(&boot.data_id);
         return match (found.guarded, same_machine) {
-            // No lock outlives a boot: then the directory is shared with another machine, which must not be.
+            // No lock outlives a boot, so another machine must be sharing the directory.
             (true, _) => DirVerdict::Damaged(Damage::Content(
                 "it is of another boot, but a guard holds the directory".into(),
             )),
@@ -288,14 +274,14 @@ fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     }
 }
 
-/// The reports of a whole outcome. One without the last report, or of a newer version, says nothing.
+/// Parses a guard's outcome file. Returns `None` if it is incomplete or of a newer version.
 fn outcome(bytes: &[u8]) -> Option<Vec<Report>> {
     let mut lines = bytes.split(|b| *b == b'\n').filter(|line| !line.is_empty());
     let head: OutcomeHead = serde_json::from_slice(lines.next()?).ok()?;
     if head.version > OUTCOME_VERSION {
         return None;
     }
-    // A newer guard may have reported what this drone does not know.
+    // Skip unknown reports, which a newer guard may have written.
     let reports: Vec<Report> = lines.filter_map(|line| serde_json::from_slice(line).ok()).collect();
     (reports.last() == Some(&Report::Gone)).then_some(reports)
 }

@@ -1,5 +1,5 @@
-//! The lease keeper: when to renew, when to end a backend. Pure: the caller brings the time, in milliseconds of the
-//! drone's clock, and the randomness, and carries out the [`Duty`]s.
+//! The lease keeper decides when to renew a key and when to terminate its backend. It does no IO: the caller
+//! supplies the drone time in milliseconds and the randomness, and carries out the [`Duty`]s.
 //!
 //! ```text
 //!                  acquired
@@ -16,16 +16,15 @@
 //!                       [ hard ]  HardTerminate(keyexpired) ◀──┘
 //! ```
 //!
-//! When one key is due, all of its timeline are renewed: a *round*. They then have the same deadlines, and cost the controllers one message and
-//! a few rows instead of one of each for every key.
+//! When one key is due, all keys with the same ttl are renewed together in a *round*. They then share their
+//! deadlines, and cost the controllers one message and a few rows instead of one of each per key.
 //!
 //! Invariants:
 //!
-//! 1. Deadlines never go back.
-//! 2. At the first look at or after `hard_terminate_at` of the latest deadlines, a backend that has not ended must
-//!    be killed, whatever came before.
-//! 3. No renewal is asked for, and none counts, from `soft_terminate_at` on, or after a kill has begun. (During a soft end
-//!    that was asked for the key is still needed, so it is renewed.)
+//! 1. Deadlines never decrease.
+//! 2. The first check at or after the latest `hard_terminate_at` always kills a backend that has not ended.
+//! 3. No renewal is requested or accepted from `soft_terminate_at` on, or after a kill has begun. A key is
+//!    still renewed during a requested soft termination.
 //! 4. A renewal counts only if this keeper requested it: its deadlines follow a `local_time` that was sent.
 
 use crate::tables::{Schedule, Table};
@@ -34,47 +33,45 @@ use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Renewals are retried after a fifth of the time from `renew_at` to the soft deadline, within these bounds.
+/// Renewals are retried after a fifth of the time from `renew_at` to the soft deadline.
 pub const RENEW_RETRY_PARTS: i64 = 5;
-/// Shortest time between two requests for one key, in milliseconds.
+/// Lower bound of the renewal retry interval.
 pub const RENEW_RETRY_MS_MIN: i64 = 50;
-/// Longest time between two requests for one key, in milliseconds.
+/// Upper bound of the renewal retry interval.
 pub const RENEW_RETRY_MS_MAX: i64 = 2_000;
-/// Renewals due this soon go along with one that is due, in milliseconds.
+/// Renewals that are due within this time are batched with one that is due now.
 pub const RENEW_COALESCE_MS: i64 = 20;
 
-/// What the caller has to do.
+/// An action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
     /// Ask the controllers to renew, with the time given to [`LeaseKeeper::due`] as `local_time`.
     RenewNow {
-        /// The backend that holds the key.
         backend: String,
         token: u64,
     },
-    /// End the backend gracefully; it is killed at the hard deadline.
+    /// Terminate the backend gracefully. It is killed at the hard deadline.
     SoftTerminate { backend: String, reason: TerminationReason },
-    /// Kill the backend.
     HardTerminate { backend: String, reason: TerminationReason },
 }
 
-/// What became of an answer to a renewal.
+/// The result of applying a granted renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// The new deadlines stand.
+    /// The new deadlines are in effect.
     Extended,
-    /// A late or repeated answer, which does not count.
+    /// The response is stale or a duplicate, and is ignored.
     NotLater,
     /// The backend is unknown here, ending, or past `soft_terminate_at`.
     TooLate,
-    /// Out of order, or not derived from a request of this drone.
+    /// The deadlines are out of order, or do not derive from a request of this drone.
     Malformed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Held,
-    /// As `Held`, but asked to end: there is nothing to say at `soft_terminate_at`.
+    /// Like `Held`, but already terminating, so no soft termination is due at `soft_terminate_at`.
     Ending,
     WindingDown,
     Soft,
@@ -90,15 +87,15 @@ impl Phase {
 #[derive(Debug)]
 struct Lease {
     token: u64,
-    /// `None` for the cluster's timeline.
+    /// The key's own ttl, or `None` for the cluster's default.
     own_ttl_ms: Option<u64>,
     deadlines: Deadlines,
     phase: Phase,
-    /// When to ask for the next renewal.
+    /// When to request the next renewal.
     ask_at: i64,
     /// First and last `local_time` sent since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// The same for the previous deadlines, since responses to retries may follow the one that counted.
+    /// `asked` for the previous deadlines, since responses to retries may arrive after the accepted one.
     answered: Option<(i64, i64)>,
 }
 
@@ -106,7 +103,7 @@ impl Lease {
     fn next_wake(&self) -> Option<i64> {
         match self.phase {
             Phase::Held | Phase::Ending => Some(self.ask_at.min(self.deadlines.soft_terminate_at)),
-            // `WindingDown` still turns soft on the timeline: the backend may run until then.
+            // A backend whose renewal was prevented may still run until its soft deadline.
             Phase::WindingDown => Some(self.deadlines.soft_terminate_at),
             Phase::Soft => Some(self.deadlines.hard_terminate_at),
             Phase::Hard => None,
@@ -123,27 +120,25 @@ impl Lease {
     }
 }
 
-/// All leases of a drone.
 #[derive(Debug, Default)]
 pub struct LeaseKeeper {
     leases: Table<String, Lease>,
-    /// When each lease next has something to say.
+    /// When each lease next needs action.
     wakes: Schedule<String>,
-    /// By [`Lease::own_ttl_ms`]. None is empty.
+    /// The rounds by [`Lease::own_ttl_ms`]. Empty rounds are removed.
     rounds: BTreeMap<Option<u64>, Round>,
 }
 
-/// The keys of one timeline.
+/// The keys with the same ttl, which are renewed together.
 #[derive(Debug, Default)]
 struct Round {
     backends: BTreeSet<String>,
-    /// No round begins before. After a restart many keys become due one after another.
+    /// The earliest start of the next round, since after a restart many keys become due one by one.
     next_from: Option<i64>,
 }
 
 impl LeaseKeeper {
-    /// Begins the lease of a backend that is about to start. Does nothing and returns false if it has one
-    /// already. `own` is the key's own timeline, if any.
+    /// Starts tracking a backend's lease, or returns false if it has one. `own` is the key's own timing.
     pub fn acquired(
         &mut self,
         backend: &str,
@@ -170,7 +165,7 @@ impl LeaseKeeper {
         true
     }
 
-    /// A renewal was granted.
+    /// Applies a granted renewal, unless it is late, stale or malformed.
     pub fn renewed(&mut self, backend: &str, deadlines: Deadlines, now_ms: i64) -> Renewal {
         let Some(lease) = self.leases.get_mut(backend) else { return Renewal::TooLate };
         if !lease.phase.is_renewed() || now_ms >= lease.deadlines.soft_terminate_at {
@@ -191,7 +186,7 @@ impl LeaseKeeper {
             renew_at > first && hard_terminate_at <= last.saturating_add_unsigned(EXPIRY_MS_MAX)
         };
         if !lease.asked.is_some_and(derived_from) {
-            // A retried request got two responses. The first has counted, so this one is not needed.
+            // A retried request can get two responses. The first was applied, so ignore this one.
             let repeated = lease.answered.is_some_and(derived_from);
             return if repeated { Renewal::NotLater } else { Renewal::Malformed };
         }
@@ -202,11 +197,11 @@ impl LeaseKeeper {
         Renewal::Extended
     }
 
-    /// A renewal was refused.
+    /// Applies a refused renewal. Returns a duty to kill the backend if it has lost its key.
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // It was asked early, with a round. By its own time the renewal may be allowed again.
+            // The key was renewed early with its round. Retry at its own time, when it may be allowed again.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -232,13 +227,12 @@ impl LeaseKeeper {
         duty
     }
 
-    /// Records an end for another reason, such as a request or a drain. A kill is too quick to need a
-    /// renewal. The deadlines stand.
+    /// Records a termination that the lease did not cause. A kill stops renewals. The deadlines still apply.
     pub fn ending(&mut self, backend: &str, kind: TerminationKind) {
         if let Some(lease) = self.leases.get_mut(backend) {
             lease.phase = match (lease.phase, kind) {
                 (Phase::Held | Phase::Ending, TerminationKind::Soft) => Phase::Ending,
-                // Nothing is left to say at `soft_terminate_at`; the hard deadline is.
+                // No soft termination is needed any more, but the hard deadline still applies.
                 (Phase::Held | Phase::Ending | Phase::WindingDown, _) => Phase::Soft,
                 (other, _) => other,
             };
@@ -246,7 +240,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Nothing of the backend is left.
+    /// Forgets the lease of a backend that is gone.
     pub fn ended(&mut self, backend: &str) {
         if let Some(lease) = self.leases.remove(backend)
             && let Some(round) = self.rounds.get_mut(&lease.own_ttl_ms)
@@ -259,7 +253,7 @@ impl LeaseKeeper {
         self.index(backend);
     }
 
-    /// A new session: what was asked for and not answered is asked for again, now.
+    /// Schedules all unanswered renewals to be requested again at once, for a new session.
     pub fn ask_again(&mut self, now_ms: i64) {
         let unanswered: Vec<String> = self
             .leases
@@ -275,7 +269,7 @@ impl LeaseKeeper {
         }
     }
 
-    /// Returns what is due. Calls `jitter` once, for a factor from 0.5 to 1 on the renewals' retry delay.
+    /// Returns the duties that are due. `jitter` supplies one factor, from 0.5 to 1, for the retry delay.
     pub fn due(&mut self, now_ms: i64, mut jitter: impl FnMut() -> f64) -> Vec<Duty> {
         let mut duties = Vec::new();
         if self.wakes.next().is_none_or(|at| at > now_ms) {
@@ -306,7 +300,7 @@ impl LeaseKeeper {
                     || (begun.contains(&lease.own_ttl_ms) && lease.asked.is_none()))
             {
                 let factor = drawn.get_or_insert_with(&mut jitter).clamp(0.5, 1.0);
-                // At least a millisecond, so that a repeated look at the same moment ends.
+                // Wait beyond the batching window, so that a second call at the same time finds nothing due.
                 let wait_ms = ((lease.retry_ms() as f64 * factor) as i64).max(RENEW_COALESCE_MS + 1);
                 lease.ask_at = now_ms.saturating_add(wait_ms);
                 lease.asked = Some((lease.asked.map_or(now_ms, |(first, _)| first), now_ms));
@@ -317,7 +311,7 @@ impl LeaseKeeper {
         duties
     }
 
-    /// The timelines of which a key is due that was not asked for yet, and whose last round is over.
+    /// Starts a round for each ttl that has a newly due key and is past its `next_from`. Returns those ttls.
     fn begin_rounds(&mut self, now_ms: i64) -> BTreeSet<Option<u64>> {
         let mut begun = BTreeSet::new();
         let due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
@@ -332,19 +326,19 @@ impl LeaseKeeper {
         begun
     }
 
-    /// The least time from `renew_at` to the soft deadline of any key. `formed` is the cluster's timeline.
+    /// Returns any key's shortest time from `renew_at` to its soft deadline. `formed` is the default lease.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
-        // The cluster's timeline comes first, and then the shortest own one.
+        // Two keys suffice: `None` (the default lease) sorts first, and then the shortest own ttl.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));
         leases.map(|lease| lease.soft_terminate_ms.saturating_sub(lease.renew_ms)).min()
     }
 
-    /// When [`LeaseKeeper::due`] next has something to say.
+    /// Returns when [`LeaseKeeper::due`] next has a duty.
     pub fn next_wake(&self) -> Option<i64> {
         self.wakes.next()
     }
 
-    /// When the first backend is ended if no key is renewed any more. Walks over all leases.
+    /// Returns the earliest soft deadline of any renewable lease. Scans all leases.
     pub fn first_end(&self) -> Option<i64> {
         let renewed = self.leases.iter().filter(|(_, lease)| lease.phase.is_renewed());
         renewed.map(|(_, lease)| lease.deadlines.soft_terminate_at).min()

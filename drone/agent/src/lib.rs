@@ -1,6 +1,6 @@
-//! The drone's decisions, without any IO: the [`Agent`] takes what happens and answers what has to be done.
+//! The drone's decisions, without any IO: the [`Agent`] takes inputs and returns the effects to carry out.
 //!
-//! This crate is an unpublished part of the programs, and its items may change.
+//! This crate is internal to the Holdfast programs and has no stable API.
 //!
 //! ```text
 //!   Input, drone time ──▶ Agent ──▶ Effect…
@@ -11,8 +11,8 @@
 //!                           └ activity        which backends are in use
 //! ```
 //!
-//! [`journal`](judge) is a drone's durable record of each backend, and how a later drone interprets it.
-//! [`files`] has the state machines for working copies, of which the agent knows nothing.
+//! [`journal`](judge) defines a drone's durable record of each backend, and how a later drone interprets it.
+//! [`files`] has the state machines for working copies, which are independent of the agent.
 
 mod activity;
 mod admission;

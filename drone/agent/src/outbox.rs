@@ -1,4 +1,4 @@
-//! State reports that no controller has acknowledged yet. Pure: the caller brings the time and sends.
+//! The queue of state reports that no controller has acknowledged yet. Does no IO.
 //!
 //! A state below `ready` is held back for up to [`HOLD_MS`], and the backend's next states join its
 //! [`BackendReport`]. So a quick start takes one message and one acknowledgement.
@@ -7,47 +7,46 @@
 //!
 //! 1. Reports are sent in the order in which they were made, except that a held one is overtaken by those of other
 //!    backends. A new session starts again with the oldest.
-//! 2. A report is forgotten only when it was acknowledged (or its cluster has gone).
+//! 2. A report is dropped only once it is acknowledged, or the drone has moved to another cluster.
 //! 3. At most [`IN_FLIGHT_MAX`] reports are in flight. The number that waits is bounded by the number of backends: each
 //!    makes at most one report for each status.
-//! 4. The work of a call grows with what is due or forgotten, not with what waits.
-//! 5. At most [`REPEATED_MAX`] reports are repeated in [`RESEND_MS`]. A session loses none, so a late acknowledgement nearly
-//!    always means overload, to which repetitions add.
+//! 4. The cost of a call depends on the reports that it sends or drops, not on the queue's length.
+//! 5. At most [`REPEATED_MAX`] reports are resent per [`RESEND_MS`]. A session loses no messages, so a late
+//!    acknowledgement nearly always means overload, which resending makes worse.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::drone::{BackendEvent, BackendReport, MessageFromDrone};
 use holdfast_api::{BackendState, BackendStatus};
 use std::collections::BTreeSet;
 
-/// A report that is not acknowledged within this time is sent again, in milliseconds.
+/// The time after which an unacknowledged report is resent.
 pub const RESEND_MS: i64 = 2_000;
-/// A slow start shows its early states and its address up to this much later, in milliseconds.
+/// How long states below `ready` are held back, so that they can be batched with later ones.
 pub const HOLD_MS: i64 = 50;
-/// Most reports that wait before new spawns are put off: eight statuses for each backend.
+/// The queue length at which new spawns are deferred: eight statuses for each backend.
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
-/// Most reports sent and not acknowledged.
+/// Limit on reports that are sent but not acknowledged.
 pub const IN_FLIGHT_MAX: usize = 512;
-/// Most reports sent again within [`RESEND_MS`].
+/// Limit on resent reports per [`RESEND_MS`].
 const REPEATED_MAX: usize = 16;
 
-/// The reports that wait, and which of them are in flight.
 #[derive(Debug, Default)]
 pub struct Outbox {
     last_id: i64,
     waiting: Table<i64, BackendReport>,
-    /// Never sent, and open to their backends' next states: when to send them anyway.
+    /// Reports that are held back for their backends' next states, with the time to send them anyway.
     held: Schedule<i64>,
-    /// Not held, and not sent in this session yet.
+    /// Reports that are ready but not yet sent in this session.
     unsent: BTreeSet<i64>,
-    /// Sent in this session: when to send again.
+    /// Reports sent in this session, with the time to resend them.
     in_flight: Schedule<i64>,
     by_backend: Table<String, BTreeSet<i64>>,
-    /// How many more may be repeated, and until when.
+    /// The remaining budget of resends, and when it is refilled.
     repetitions: Option<(usize, i64)>,
 }
 
 impl Outbox {
-    /// Adds a state, as of `now_ms`. Reports are numbered from 1.
+    /// Queues a backend's state as of `now_ms`. Reports are numbered from 1.
     pub fn push(&mut self, backend_id: &str, state: BackendState, now_ms: i64, token: Option<u64>) {
         let may_wait = state.status() < BackendStatus::Ready;
         if let Some(report) = self.held_id(backend_id).and_then(|event_id| self.waiting.get_mut(&event_id)) {
@@ -71,12 +70,12 @@ impl Outbox {
         self.by_backend.entry(backend_id.to_owned()).or_default().insert(event_id);
     }
 
-    /// Only a backend's newest report can be held.
+    /// Returns the id of the backend's held report, which can only be its newest.
     fn held_id(&self, backend_id: &str) -> Option<i64> {
         self.by_backend.get(backend_id)?.last().copied().filter(|event_id| self.held.contains(event_id))
     }
 
-    /// Makes the held states of a backend due.
+    /// Releases the backend's held report for sending.
     pub fn release(&mut self, backend_id: &str, now_ms: i64) {
         if let Some(event_id) = self.held_id(backend_id) {
             self.end_hold(event_id, now_ms);
@@ -91,7 +90,7 @@ impl Outbox {
         }
     }
 
-    /// Takes the report's number off the list and returns it.
+    /// Removes and returns the acknowledged report `event_id`.
     pub fn acknowledged(&mut self, event_id: i64) -> Option<BackendEvent> {
         let event = self.take(event_id)?;
         if let Some(of_backend) = self.by_backend.get_mut(&event.backend_id) {
@@ -110,34 +109,31 @@ impl Outbox {
         self.waiting.remove(&event_id).map(|report| report.event)
     }
 
-    /// Everything has to be sent again.
+    /// Marks all reports in flight as unsent.
     pub fn session_lost(&mut self) {
         self.unsent.extend(self.in_flight.take_all());
     }
 
-    /// Forgets all reports of a backend.
     pub fn forget(&mut self, backend_id: &str) {
         for event_id in self.by_backend.remove(backend_id).unwrap_or_default() {
             self.take(event_id);
         }
     }
 
-    /// Whether a report of this backend waits.
+    /// Returns true if the backend has an unacknowledged report.
     pub fn holds(&self, backend_id: &str) -> bool {
         self.by_backend.contains(backend_id)
     }
 
-    /// Whether `WAITING_MAX` is reached.
     pub fn is_full(&self) -> bool {
         self.waiting.len() >= WAITING_MAX
     }
 
-    /// Whether nothing waits.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// What is due, oldest first; it counts as sent.
+    /// Returns the reports that are due, oldest first, and marks them as in flight.
     pub fn flush(&mut self, now_ms: i64) -> Vec<MessageFromDrone> {
         while let Some(event_id) = self.held.pop_due(now_ms) {
             self.end_hold(event_id, now_ms);
@@ -173,7 +169,7 @@ impl Outbox {
         messages
     }
 
-    /// When [`Outbox::flush`] next has something to send: a moment that may have passed, or none.
+    /// Returns when [`Outbox::flush`] next has a report to send, which may be in the past.
     pub fn next_wake(&self) -> Option<i64> {
         if !self.unsent.is_empty() && self.in_flight.len() < IN_FLIGHT_MAX {
             return Some(i64::MIN);

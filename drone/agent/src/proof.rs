@@ -1,12 +1,12 @@
-//! What can prove that nothing is left of a backend whose guard has left no outcome.
+//! Decides how to prove that a backend is gone, if its guard has left no outcome.
 //!
-//! A scan that finds no marked process proves nothing: the drone may run on a copy of the data directory, in another PID
-//! namespace, with another runtime, or on an engine that does not know the container. So the drone records two facts about
-//! the very processes that it starts, and a later drone checks those:
+//! A scan that finds no marked process proves nothing: the drone may run on a copy of the data directory, in
+//! another PID namespace, with another runtime, or on an engine that does not know the container. The drone
+//! therefore records two facts about the processes that it starts, which a later drone checks:
 //!
-//! - The journal names the inode of the guard's log. The guard, its watchdog and the init of its PID namespace hold a lock on
-//!   that file until they exit, whoever looks and from whichever namespace. A copy of the file has no such lock, and the kernel
-//!   does not reuse the inode while one of them lives.
+//! - The journal names the inode of the guard's log. The guard, its watchdog and the init of its PID
+//!   namespace lock that file until they exit, and the lock is visible from every namespace. A copy of the
+//!   file has no such lock, and the kernel does not reuse the inode while one of them lives.
 //! - A container outlives its guard, so the drone notes its id before it starts the guard. The id names the container's
 //!   cgroup, in which its processes are found without the engine.
 //!
@@ -15,37 +15,33 @@
 use crate::journal::{Content, FileId, Record};
 use serde::{Deserialize, Serialize};
 
-/// Name of the [`ContainerNote`] in the backend's directory.
 pub const CONTAINER_NOTE: &str = "container";
-/// Length of a container's id, in hexadecimal digits.
 const CONTAINER_ID_DIGITS: usize = 64;
 
-/// The container that a guard is to start. It is not synced, because no container outlives a boot.
+/// Records the container that a guard will start. It is not synced, because no container outlives a boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerNote {
-    /// Its id, as the engine gave it.
     pub id: String,
-    /// The PID namespace of the drone that created it, from which its processes are visible.
+    /// The PID namespace of the drone that created the container, from which its processes are visible.
     pub pid_namespace: Option<FileId>,
 }
 
-/// What a drone finds of a backend once no process holds the lock on the guard's log.
+/// The evidence that a drone finds about a backend once the guard's log is unlocked.
 #[derive(Debug, Clone, Default)]
 pub struct Evidence {
-    /// Its journal; `None` if that is missing or damaged.
+    /// The backend's journal, or `None` if it is missing or damaged.
     pub record: Option<Record>,
-    /// The file that is its guard's log now.
+    /// The identity of the file that is currently at the guard log's path.
     pub guard_log: Option<FileId>,
-    /// The content of its [`CONTAINER_NOTE`].
     pub container_note: Content,
     /// This drone's PID namespace; `None` if `/proc` hides processes from it.
     pub pid_namespace: Option<FileId>,
 }
 
-/// What has to be checked before a backend is reported as terminated.
+/// The check that proves a backend gone, so that it can be reported as terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proof {
-    /// Nothing can prove its end.
+    /// No proof is possible.
     Missing,
     /// The backend's init has exited or is exiting, which makes the kernel kill its whole PID namespace.
     InitExited,
@@ -70,7 +66,7 @@ impl Evidence {
             Content::Bytes(bytes) => serde_json::from_slice::<ContainerNote>(bytes).ok(),
             Content::NoFile => None,
         };
-        // Any other text could match the cgroups of unrelated processes, which would then be killed.
+        // Validate the id, since other text could match unrelated cgroups and get their processes killed.
         let is_id = |id: &str| id.len() == CONTAINER_ID_DIGITS && id.bytes().all(|b| b.is_ascii_hexdigit());
         note.filter(|note| note.pid_namespace.is_some() && note.pid_namespace == self.pid_namespace)
             .filter(|note| is_id(&note.id))

@@ -1,17 +1,15 @@
-//! How many milliseconds a drone waits for a renewal's response before it tries another controller.
+//! The adaptive timeout after which a drone with an unanswered renewal tries another controller.
 //!
-//! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, a move gains nothing. So
-//! the timeout is twice as long as the previous wait.
+//! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, a move
+//! gains nothing, so the timeout is twice the previous wait.
 //!
 //! `room_ms` is [`Agent::renewal_room_ms`](crate::Agent::renewal_room_ms).
 
-/// Bounds of the first timeout.
 const FIRST_TIMEOUT_MS_MIN: u64 = 500;
 const FIRST_TIMEOUT_MS_MAX: u64 = 3_000;
-/// Longest timeout.
 const TIMEOUT_MS_MAX: u64 = 12_000;
 
-/// The wait for the response to a renewal.
+/// Tracks how long renewals wait for a response. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub struct RenewalWait {
     /// When this session sent its first request after the last response.
@@ -23,34 +21,33 @@ pub struct RenewalWait {
 }
 
 impl RenewalWait {
-    /// The timeout after a prompt response: a quarter of the room, leaving time to find another controller.
+    /// Returns the base timeout: a quarter of `room_ms`, which leaves time to find another controller.
     pub fn first_timeout_ms(room_ms: Option<u64>) -> u64 {
         (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
     }
 
-    /// The timeout of the next wait. It leaves a quarter of the room for a move.
+    /// Returns the current timeout, which leaves a quarter of `room_ms` for a move.
     pub fn timeout_ms(&self, room_ms: Option<u64>) -> u64 {
         let longest_ms = (room_ms.unwrap_or(u64::MAX) / 4 * 3).min(TIMEOUT_MS_MAX);
         self.previous_ms.saturating_mul(2).min(longest_ms).max(Self::first_timeout_ms(room_ms))
     }
 
-    /// When the present wait began.
+    /// Returns when the current wait began.
     pub fn since(&self) -> Option<i64> {
         self.since
     }
 
-    /// Requests of an earlier session get no response.
+    /// Ends the current wait, since requests of an earlier session get no response.
     pub fn new_session(&mut self, now: i64) {
         self.previous_ms = self.previous_ms.max(self.since.take().map_or(0, |since| now.abs_diff(since)));
     }
 
-    /// A request was sent. Repetitions do not restart the wait.
+    /// Records that a request was sent. Retries do not restart the wait.
     pub fn requested(&mut self, now: i64) {
         self.since.get_or_insert(now);
     }
 
-    /// A response has arrived. It may belong to an older request than the one that began the wait, so the previous wait is
-    /// forgotten no faster than time passes.
+    /// Records a response. It may answer an older request, so `previous_ms` decays only as time passes.
     pub fn answered(&mut self, now: i64) {
         if let Some(since) = self.since.take() {
             let passed_ms = self.answered_at.replace(now).map_or(u64::MAX, |at| now.abs_diff(at));
@@ -58,7 +55,6 @@ impl RenewalWait {
         }
     }
 
-    /// Whether the wait has timed out.
     pub fn is_overdue(&self, now: i64, room_ms: Option<u64>) -> bool {
         self.since.is_some_and(|since| now.abs_diff(since) >= self.timeout_ms(room_ms))
     }

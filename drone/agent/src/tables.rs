@@ -1,6 +1,5 @@
-//! The maps that hold what a drone knows of its backends. They exist so that the cost of an input can be counted: every
-//! entry that is looked up, changed or walked over counts as one, and a test compares the counts at 100 and at 10,000
-//! backends. So all state that grows with the number of backends lives in these two types.
+//! Maps that count the entries they touch, so that a test can compare the cost of an input at 100 and at
+//! 10,000 backends. All state that grows with the number of backends must live in these two types.
 
 use std::borrow::Borrow;
 use std::collections::btree_map::{self, BTreeMap};
@@ -12,7 +11,7 @@ thread_local! {
     static TOUCHED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Entries touched by this thread so far.
+/// Counts one touched entry in tests.
 #[cfg(test)]
 pub(crate) fn touched() -> u64 {
     TOUCHED.get()
@@ -50,7 +49,6 @@ impl<K: Ord, V> Table<K, V> {
         self.0.get_mut(key)
     }
 
-    /// The entry of a key, made if it is missing.
     pub fn entry(&mut self, key: K) -> btree_map::Entry<'_, K, V> {
         touch();
         self.0.entry(key)
@@ -64,7 +62,6 @@ impl<K: Ord, V> Table<K, V> {
         self.0.contains_key(key)
     }
 
-    /// Sets the entry of a key, and returns the one before.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         touch();
         self.0.insert(key, value)
@@ -86,17 +83,15 @@ impl<K: Ord, V> Table<K, V> {
         self.0.is_empty()
     }
 
-    /// All entries in order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.0.iter().inspect(|_| touch())
     }
 
-    /// All entries in order, to change them.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
         self.0.iter_mut().inspect(|_| touch())
     }
 
-    /// The entries behind a key, or all.
+    /// Iterates over the entries after `key`, or over all if it is `None`.
     pub fn after<Q: Ord + ?Sized>(&self, key: Option<&Q>) -> impl Iterator<Item = (&K, &V)>
     where
         K: Borrow<Q>,
@@ -106,7 +101,7 @@ impl<K: Ord, V> Table<K, V> {
     }
 }
 
-/// One moment for each key, in order of time.
+/// A timer queue with at most one time for each key.
 #[derive(Debug)]
 pub struct Schedule<K> {
     moments: BTreeMap<K, i64>,
@@ -120,7 +115,7 @@ impl<K> Default for Schedule<K> {
 }
 
 impl<K: Ord + Clone> Schedule<K> {
-    /// Sets the moment of a key, or takes it away.
+    /// Sets the time of `key`, or removes the key if `at` is `None`.
     pub fn set(&mut self, key: &K, at: Option<i64>) {
         touch();
         let before = match at {
@@ -143,13 +138,13 @@ impl<K: Ord + Clone> Schedule<K> {
         self.moments.contains_key(key)
     }
 
-    /// The earliest moment.
+    /// Returns the earliest scheduled time.
     pub fn next(&self) -> Option<i64> {
         touch();
         self.by_time.first().map(|(at, _)| *at)
     }
 
-    /// Takes away the earliest key if its moment has come.
+    /// Removes and returns the earliest key if it is due at `now`.
     pub fn pop_due(&mut self, now: i64) -> Option<K> {
         touch();
         if self.by_time.first()?.0 > now {
@@ -160,7 +155,7 @@ impl<K: Ord + Clone> Schedule<K> {
         Some(key)
     }
 
-    /// The keys whose moment is at or before `at`, earliest first.
+    /// Iterates over the keys that are due at or before `at`, earliest first.
     pub fn until(&self, at: i64) -> impl Iterator<Item = &K> {
         self.by_time
             .iter()
@@ -178,7 +173,7 @@ impl<K: Ord + Clone> Schedule<K> {
         self.moments.is_empty()
     }
 
-    /// Takes away everything, in order of keys.
+    /// Removes and returns all keys, in key order.
     pub fn take_all(&mut self) -> impl Iterator<Item = K> + use<K> {
         self.by_time.clear();
         std::mem::take(&mut self.moments).into_keys().inspect(|_| touch())

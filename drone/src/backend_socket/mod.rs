@@ -210,8 +210,7 @@ impl BackendSocket {
     }
 }
 
-/// Runs `work` on a blocking thread. It holds a permit of `threads` to its end, even if the future is
-/// dropped.
+/// Runs `work` on a blocking thread, which keeps its permit of `threads` even if the future is dropped.
 async fn blocking<T: Send + 'static>(
     threads: &'static Semaphore,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,

@@ -1,5 +1,4 @@
-//! The files of a backend's socket. All functions block. None calls fsync, since no backend survives a
-//! reboot.
+//! The files of a backend's socket. All functions block. None syncs, since no backend survives a reboot.
 //!
 //! ```text
 //!   DIR/backends/<id>/api/sock   the socket; the backend sees `api` read-only

@@ -2,8 +2,7 @@
 //! that a damaged directory never stops, delays or ends the others.
 //!
 //! A backend's directory is built under a temporary name and renamed, so it appears atomically with its
-//! journal. It exists if and only if the backend was accepted, and an id with a directory entry of any kind
-//! is never started again.
+//! journal. It exists exactly if the backend was accepted, and an id with any entry is never started again.
 
 use crate::backend_socket;
 use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
@@ -51,9 +50,8 @@ impl BackendsDir {
         Ok(names)
     }
 
-    /// Creates an empty journal for each backend whose files were deleted while its guard runs, for example
-    /// by restoring a backup. The backend then counts as damaged and is terminated, and a resent spawn cannot
-    /// start it twice.
+    /// Creates an empty journal for each backend whose files were deleted (as by a restore) while its guard
+    /// runs. The backend then counts as damaged and is killed, and a resent spawn cannot start it twice.
     pub(crate) fn recreate_deleted(&self) -> io::Result<()> {
         // The kernel shows a guard's standard error like this once its log is deleted.
         let deleted_log = format!("{GUARD_LOG} (deleted)");
@@ -128,8 +126,7 @@ impl BackendsDir {
         })
     }
 
-    /// Reads a backend's record, even after its end was acknowledged, since proxies may still route to its
-    /// port.
+    /// Reads a backend's record, even after it has finished, since proxies may still route to its port.
     pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
             match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {

@@ -1,8 +1,7 @@
 //! Runs commands in this drone's backends for `holdfast keys exec`.
 //!
 //! The caller polls. Input has offsets and output has sequence numbers, so any query can be retried through
-//! any controller and session. Responses use the session's output queue, which yields to renewals and
-//! heartbeats.
+//! any controller and session. Responses use the session's low-priority queue, behind renewals.
 
 mod output;
 mod pace;

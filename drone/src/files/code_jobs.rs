@@ -1,5 +1,4 @@
-//! Handles a controller's jobs for templates' code: prefetching a version and relaying an upload to the
-//! store.
+//! Handles a controller's jobs for templates' code: prefetching a version, and relaying an upload.
 
 use super::code::fetch_code;
 use super::keeper::FilesKeeper;

@@ -62,8 +62,7 @@ impl FilesKeeper {
         let copies = Arc::clone(&self.copies);
         blocking(move || {
             slots.sort_by_cached_key(|slot| slot.dir.join(NOTE).metadata().and_then(|it| it.modified()).ok());
-            // Ignore errors, so that one undeletable copy does not block eviction. The regular purge logs
-            // them.
+            // One undeletable copy must not block eviction. The regular purge logs the error.
             let _ = copies.purge();
             for slot in slots {
                 if copies.space()?.is_short(more) && slot.evict().unwrap_or(false) {
@@ -75,8 +74,7 @@ impl FilesKeeper {
         .await
     }
 
-    /// Reserves room for a download, evicting caches if necessary. If it cannot fit, fails and evicts
-    /// nothing.
+    /// Reserves room for a download, evicting caches as needed. If it cannot fit, fails without evicting.
     pub(super) async fn promise_room(&self, size: Usage) -> Result<Promise<'_>> {
         let mut changes = self.room.promised.subscribe();
         loop {

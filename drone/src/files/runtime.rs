@@ -218,8 +218,7 @@ async fn while_loading<T>(
     }
 }
 
-/// Prepares the working copy. Returns the backend's directory and its saver, which both hold the key's
-/// permit.
+/// Prepares the working copy. Returns its directory and its saver, which both hold the key's permit.
 async fn prepare(
     keeper: &Arc<FilesKeeper>,
     slot: &Arc<KeySlot>,

@@ -131,8 +131,7 @@ impl KeySlot {
         self.working_copy.lock().note.clone()
     }
 
-    /// Queues `waiter` for the next save pass of the backend with `token`. Fails it if there is no such
-    /// backend.
+    /// Queues `waiter` for the next save pass of the backend with `token`, or fails it if there is none.
     pub(super) fn request_save(&self, token: u64, waiter: SaveWaiter) {
         if let Some(saver) = self.tasks.lock().saver.as_ref().filter(|saver| saver.token == token) {
             drop(saver.waiters.send(waiter));

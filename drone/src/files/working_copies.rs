@@ -162,8 +162,7 @@ impl WorkingCopies {
         entries(&self.place(COPIES)?)
     }
 
-    /// Reads the working copy in `dir`, and moves it away if it is unusable. On an error it may still be
-    /// valid.
+    /// Reads the working copy in `dir`, and moves it away if it is unusable. An error leaves it in place.
     pub(super) fn examine(
         &self,
         dir: &Path,

@@ -13,8 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub static GUARDS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 /// Locks the set of guards that this process has started and not yet reaped. Hold the lock while starting,
-/// killing or reaping children, so that no pid is reused meanwhile. It blocks tokio's threads, so hold it
-/// briefly.
+/// killing or reaping children, so that no pid is reused, but only briefly: it blocks tokio's threads.
 pub fn guards() -> MutexGuard<'static, BTreeSet<i32>> {
     GUARDS.lock()
 }

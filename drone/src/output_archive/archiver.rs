@@ -26,8 +26,7 @@ const PASS_INTERVAL: Duration = Duration::from_secs(60);
 const QUEUED_MAX: usize = 65_536;
 /// Timeout for reading one backend's output from the container engine.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a running backend's marker is touched, since only that dates a container's end after a power
-/// loss.
+/// How often a running backend's marker is touched. Only the marker dates a container's end by power loss.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the task and returns its queue of ended backends' ids. Dropping the sender stops the task.
@@ -124,8 +123,7 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Date the end by file times, since the drone may have been down longer than deletions are
-        // remembered.
+        // Date the end by file times, since the drone's downtime may outlast the record of a key's deletion.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let ended_at = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max();
         let header = ArchiveHeader { backend, provenance: *provenance };

@@ -3,10 +3,9 @@
 //! A connection that opens and closes between two polls is seen only if the backend closed it first, which
 //! leaves a `TIME_WAIT` entry.
 //!
-//! For a container, the tables of its own network namespace (`/proc/{pid}/net`) are read, by its inner port.
-//! Remote clients arrive by NAT and are not in the host's tables. Connections that a proxy inside the
-//! container keeps open count too. An isolated process also has its own namespace, and is polled the same
-//! way.
+//! For a container, the tables of its own network namespace (`/proc/{pid}/net`) are read, by its inner port,
+//! since remote clients arrive by NAT and are not in the host's tables. Connections that a proxy inside the
+//! container keeps open count too. An isolated process is polled the same way.
 //!
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.

@@ -117,8 +117,7 @@ async fn probe(prober: &Prober, target: ScanTarget, probe_timeout: Duration) -> 
     Ok(if is_ready { Readiness::Ready } else { Readiness::NotReady })
 }
 
-/// Returns the status of `GET path` under the first host name that the backend accepts, or else a
-/// rejection's.
+/// Returns the status of `GET path` under the first accepted host name, or else that of a rejection.
 async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
     let mut status = None;
     let mut first_refusal = None;

@@ -107,9 +107,8 @@ impl Usage {
             .then_some(PortActivity { open: self.seen.open, closed_ago_ms: None })
     }
 
-    /// Assumes that a backend is still in use if a recent scan found it so, to skip a scan although the
-    /// counters changed. Returns `None` for other backends, whose outgoing connections also change the
-    /// counters.
+    /// Skips a scan by assuming that a backend that was recently in use still is. Returns `None` for other
+    /// backends, since their outgoing connections also change the counters.
     pub fn still_in_use(&self, now: Instant) -> Option<PortActivity> {
         let was_in_use = self.seen.open > 0 || self.seen.closed_ago_ms.is_some_and(|ms| ms < JUST_CLOSED_MS);
         let is_recent = self.scanned_at.is_some_and(|at| now < at + REUSE_MAX);
@@ -135,8 +134,7 @@ impl Usage {
                     self.first_seen.insert(id, Some(first));
                     let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
                     open += u64::from(!is_probe);
-                    // Rescan soon: the socket may be a user's that arrived at the same time and outlasts the
-                    // probe.
+                    // Rescan soon: the socket may be a user's that arrived together with the probe.
                     is_certain &= !is_probe;
                 }
                 Socket::Stalled(id) => {

@@ -1,5 +1,4 @@
-//! `holdfast-drone --check-settings`: checks that a drone with these settings would start and keep its
-//! backends.
+//! `holdfast-drone --check-settings`: checks that a drone would start and keep its backends after a reload.
 //!
 //! The check runs beside the drone that is to be replaced, so it takes no lock, changes nothing in the data
 //! directory, and sends no handshake to a controller.
@@ -196,8 +195,7 @@ async fn check_isolate_backends(config: &Config, data_id: &str) -> Result<(), St
 
 fn check_mount_base(config: &Config, data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {
     examine_mount_base(&mut config.clone(), data_dir, MOUNT_BASE_WAIT)?;
-    // Require only a newly set base to be reachable. That catches typos, while a storage outage does not
-    // block a reload.
+    // Check only a newly set base, which catches typos without letting a storage outage block a reload.
     let is_new = |base: &&Path| last.is_none_or(|last| last.mount_base.as_deref() != Some(*base));
     let Some(base) = config.mount_base.as_deref().filter(is_new) else { return Ok(()) };
     mount_base::examine(base, MOUNT_BASE_WAIT)

@@ -1,8 +1,7 @@
 //! The running drone's settings that a reload compares with the next drone's.
 //!
-//! The drone writes them to `DIR/settings`, because its settings file may be edited later. If that file is
-//! missing (another `--data-dir`, or a full disk), they are read from the drone's command line and
-//! environment.
+//! The drone writes them to `DIR/settings`, because its settings file may be edited later. Without that file
+//! (another `--data-dir`, or a full disk), they are read from the drone's command line and environment.
 
 use crate::config::{Config, RuntimeKind};
 use crate::disk::small_files;

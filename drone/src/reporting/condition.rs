@@ -1,8 +1,7 @@
 //! The drone's health checks of its machine. The controllers prefer other drones while a check fails.
 //!
 //! Each check runs in its own task, one attempt at a time, so a hung check delays no other and holds one
-//! thread at most. Each change of a result costs a Raft log entry, so messages must not contain varying
-//! details.
+//! thread at most. Each change of a result costs a Raft log entry, so messages must be stable.
 
 use crate::isolation::Isolation;
 use crate::random_id::random_id;

@@ -85,9 +85,8 @@ impl Family {
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes with `backend`'s mark in their environment, and orphans without a mark of this
-    /// drone. Spares processes older than `since`, the guard's start. Returns true if it found any. After an
-    /// error more may be left.
+    /// Kills the processes with `backend`'s mark in their environment, and unmarked orphans, except those
+    /// older than `since`, the guard's start. Returns true if it found any. After an error more may be left.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)

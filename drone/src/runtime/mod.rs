@@ -93,9 +93,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
-    /// all entries are changed only after an archive import, since root may have chosen other owners on
-    /// purpose.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. Root gets
+    /// all entries only after an archive import, since it may have chosen other owners on purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -114,8 +113,7 @@ impl FilesDir {
 }
 
 impl BackendSpec {
-    /// Returns Holdfast's variables for the backend, which override the user's. The key's namespace is
-    /// omitted.
+    /// Returns Holdfast's variables for the backend, which override the user's. Omits the key's namespace.
     pub fn session_env(&self) -> Vec<(String, String)> {
         let mut env = vec![
             ("HOST".to_owned(), own_ip(self.address.ip()).to_string()),

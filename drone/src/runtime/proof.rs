@@ -14,8 +14,7 @@ use tokio::task::spawn_blocking;
 use tracing::warn;
 
 /// Kills the backend's container, if any, and returns whether anything may be left. Call this once the
-/// guard's log is unlocked. `asks_engine` means that the caller also removes the backend's containers via the
-/// engine.
+/// guard's log is unlocked. `asks_engine` means that the caller also has the engine remove its containers.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
     let read_dirs = dirs.clone();
     let id = backend.to_owned();

@@ -28,8 +28,7 @@ impl Supervised {
         Self { inner }
     }
 
-    /// Runs a backend's task. If it panics, kills the backend with [`Runtime::end_left`] and reports a
-    /// failure.
+    /// Runs a backend's task. If it panics, kills the backend with [`Runtime::end_left`] and reports that.
     fn supervise(
         &self,
         id: String,

@@ -67,8 +67,7 @@ impl Watcher<'_> {
         // A dropped sender does not end the backend, whose guard continues without this drone.
         let mut sender_lives = true;
         let mut has_timed_out = false;
-        // Track the main process directly: a stopped guard reaps nothing, which keeps even the init from
-        // exiting.
+        // Track the main process directly, since a stopped guard neither reaps it nor reports its exit.
         let mut main_has_ended = false;
         let kill_timer = sleep(kill_timeout(told.kill_ms));
         tokio::pin!(kill_timer);

@@ -7,9 +7,8 @@
 //! ```
 //!
 //! The drone leaves and then avoids a controller that closes the socket, is silent, or does not answer
-//! renewals. It also moves from a follower to the leader, unless that is avoided or unreachable. The old
-//! session stays in use until the new one is open: if the whole cluster is slow, an urgent response may be
-//! about to arrive on it.
+//! renewals. It also moves from a follower to a reachable leader that it does not avoid. The old session is
+//! used until the new one is open, since in a slow cluster an urgent response may still arrive on it.
 
 pub mod test_port;
 mod writer;
@@ -46,8 +45,7 @@ use writer::{Backlog, Writer};
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// How often per timeout the session checks whether a renewal is overdue.
 const RENEWAL_CHECKS: u32 = 6;
-/// Minimum timeout for opening a session. A controller may still register it after 1.8 s, replacing any
-/// other.
+/// Minimum timeout for opening a session, whose registration can take 1.8 s and replaces any other.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
@@ -127,8 +125,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates a session that sends events to `inputs`. With `ip`, it requests the routed ports at that
-    /// address.
+    /// Creates a session that sends events to `inputs`. With `ip`, it requests that address's routed ports.
     pub fn new(
         identity: Identity,
         ip: Option<IpAddr>,
@@ -415,8 +412,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // The event queue is ordered, so these ports are handled before any spawn of a later
-                    // session.
+                    // The queue is ordered, so these ports are handled before any later session's spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
@@ -454,8 +450,7 @@ impl Session {
                         return End::Stopping;
                     }
                 }
-                // Skip unknown messages from newer controllers. Omit the error's text, which may quote a
-                // secret.
+                // Skip a newer controller's unknown message. The error's text may quote a secret.
                 Err(e) => warn!(
                     "a message that is not understood: {:?} error at column {}",
                     e.classify(),

@@ -119,8 +119,7 @@ impl Backlog {
             | MessageFromDrone::BackendReport(BackendReport { ref event, .. })
                 if event.state.status() == BackendStatus::Terminated =>
             {
-                // Drop unsent metrics, since the controller would keep any that arrive after the final
-                // report.
+                // Drop unsent metrics, which the controller would keep after this final report.
                 self.usage.remove(&event.backend_id);
                 self.enqueue(message);
             }

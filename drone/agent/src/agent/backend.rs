@@ -1,4 +1,4 @@
-//! What the agent knows of one backend.
+//! The agent's state for one backend.
 
 use super::Spawn;
 use crate::activity::ScanTarget;
@@ -7,41 +7,41 @@ use holdfast_api::http::RunOptions;
 use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason};
 use std::net::SocketAddr;
 
-/// Where a backend stands.
+/// The phase of a backend within the agent.
 #[derive(Debug, Default)]
 pub(super) enum Phase {
-    /// Its directory was found at the start and is being read.
+    /// The backend's directory was found at startup and is being read.
     #[default]
     Unread,
-    /// Its record is being made durable, which is tried again after a failure.
+    /// The backend's record is being made durable, with retries.
     Preparing {
         spawn: Box<Spawn>,
-        /// When the attempts end, in drone time; known from the first failure on.
+        /// When to stop retrying, in drone time. Set at the first failure.
         give_up_at: Option<i64>,
     },
-    /// Its guard lives and has not greeted yet.
+    /// The backend's guard is alive but has not sent its greeting yet.
     Connecting,
-    /// Its guard is connected.
+    /// The backend's guard is connected.
     Watched,
-    /// What is left of it is being ended without its guard.
+    /// The backend's remaining processes are being killed without its guard.
     Ending,
-    /// Nothing of it is left, or it was never started. Its end is reported until that is acknowledged.
+    /// The backend is gone or was never started. Its end is reported until it is acknowledged.
     Over,
     /// The backend may run on another machine, or have processes that cannot be found. It stays listed, its
     /// end is not reported, and its key has to expire.
     Unreported,
 }
 
-/// An end that was asked for, before there is a [`Lifecycle`] to take it.
+/// A termination request, which is stored until the backend has a [`Lifecycle`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct End {
     pub(super) kind: TerminationKind,
     pub(super) reason: TerminationReason,
-    /// When the grace of a soft end is over, in drone time.
+    /// When a soft termination's grace period ends, in drone time.
     pub(super) kill_at: i64,
 }
 
-/// How much of an end is durable.
+/// The state of a backend's end note on disk.
 #[derive(Debug, Default)]
 pub(super) struct Noted {
     pub(super) durable: Option<TerminationKind>,
@@ -51,34 +51,33 @@ pub(super) struct Noted {
 #[derive(Debug, Default)]
 pub(super) struct Backend {
     pub(super) phase: Phase,
-    /// Missing as long as its record is not known.
+    /// `None` until the backend's record is known.
     pub(super) lifecycle: Option<Lifecycle>,
-    /// The latest state that was reported, for the list, whose pages have no room for messages.
+    /// The last reported state, without its message, for which the backend list has no room.
     pub(super) latest: Option<BackendState>,
     pub(super) token: Option<u64>,
     pub(super) address: Option<SocketAddr>,
-    /// Its key's own timeline, if it has one.
+    /// The key's own lease timing, if any.
     pub(super) lease: Option<LeaseConfig>,
-    /// The defaults as long as its record is not known.
+    /// The run options, which are the defaults until the record is known.
     pub(super) options: RunOptions,
-    /// Its key, while spawns for the same key have to wait for it.
+    /// The backend's key, while spawns for the same key have to wait for this backend.
     pub(super) delays: Option<(String, String)>,
-    /// What the runtime was told last.
+    /// The desired state last sent to the runtime.
     pub(super) desired: Option<Desired>,
-    /// The latest hard deadline that its guard is known to have, in drone time.
+    /// The latest hard deadline that the guard has acknowledged, in drone time.
     pub(super) guarded_until: i64,
-    /// Since when its guard is known to be late, in drone time.
+    /// The drone time at which the guard was first found to be late.
     pub(super) overdue_since: Option<i64>,
-    /// An end for which there is no lifecycle yet.
+    /// A termination that was requested before `lifecycle` existed.
     pub(super) end: Option<End>,
     pub(super) noted: Noted,
-    /// Spawns to acknowledge once its record is durable.
+    /// The ids of spawn actions to acknowledge once the record is durable.
     pub(super) spawn_acks: Vec<String>,
-    /// Terminates to acknowledge once they are durable or carried out.
+    /// The terminate actions to acknowledge once they are durable or carried out.
     pub(super) end_acks: Vec<(String, TerminationKind)>,
-    /// The backend has a directory.
     pub(super) on_disk: bool,
-    /// Where its connections are seen, once that is known.
+    /// Where to poll the backend's connections, if the runtime has reported that.
     pub(super) scan_target: Option<ScanTarget>,
     pub(super) connections_watched: bool,
 }
@@ -88,12 +87,12 @@ impl Backend {
         Self { phase, on_disk: true, guarded_until: i64::MIN, ..Self::default() }
     }
 
-    /// Where its connections are seen: at its port on this machine, unless its runtime has said otherwise.
+    /// Returns where to poll the backend's connections: by default, at its port on this machine.
     pub(super) fn connections_at(&self) -> Option<ScanTarget> {
         self.scan_target.or(self.address.map(|address| ScanTarget { pid: None, port: address.port() }))
     }
 
-    /// Whether something of it may be left that this drone has to end or to wait for.
+    /// Returns true if the backend may have processes that this drone must kill or wait for.
     pub(super) fn is_alive(&self) -> bool {
         !matches!(self.phase, Phase::Over | Phase::Unreported)
     }

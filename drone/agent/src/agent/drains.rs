@@ -1,8 +1,8 @@
 //! Request draining: a planned termination lets the backend finish its open requests before it gets SIGTERM.
 //!
 //! The backend is reported as `terminating` at once, so proxies hold new requests and close their idle
-//! connections. Only the order to the guard waits, until the backend's port has no connection left. The drone
-//! sees that in the kernel's tables, and so depends on no message from any proxy.
+//! connections. The order to the guard waits until the backend's port has no connections. The drone reads
+//! that from the kernel's tables, so it needs no message from any proxy.
 //!
 //! The guard knows nothing of a drain, and enforces the lease's deadlines as always.
 
@@ -13,21 +13,20 @@ use holdfast_api::TerminationKind;
 use std::collections::BTreeSet;
 use tracing::info;
 
-/// Pause between two polls of the draining backends' connections, in milliseconds.
 const POLL_MS: i64 = 50;
-/// How long the polls must find no connection, in milliseconds. Meanwhile the report reaches the proxies.
+/// How long a backend must have no connection for its drain to end, so that the report can reach the proxies.
 const QUIET_MS: i64 = 200;
-/// Longest drain on a stopping drone, in milliseconds. It is a part of [`super::STOP_MS_MAX`].
+/// Maximum drain time on a stopping drone. It counts towards [`super::STOP_MS_MAX`].
 const STOP_DRAIN_MS_MAX: i64 = 10_000;
 
-/// Times are in drone time.
+/// One backend's drain, with times in drone time.
 #[derive(Debug)]
 struct Drain {
     until: i64,
     quiet_since: Option<i64>,
 }
 
-/// The backends that are terminating, and whose guards have not been told yet.
+/// The backends that are reported as terminating, but whose guards have not been notified yet.
 #[derive(Debug, Default)]
 pub(super) struct Drains {
     backends: Table<String, Drain>,
@@ -37,12 +36,12 @@ pub(super) struct Drains {
 }
 
 impl Drains {
-    /// When this backend's drain times out, if it is draining.
+    /// Returns when the backend's drain times out, or `None` if it is not draining.
     pub(super) fn until(&self, id: &str) -> Option<i64> {
         self.backends.get(id).map(|drain| drain.until)
     }
 
-    /// Returns whether the backend was draining.
+    /// Ends a drain, and returns true if the backend was draining.
     pub(super) fn remove(&mut self, id: &str) -> bool {
         self.timeouts.set(&id.to_owned(), None);
         self.backends.remove(id).is_some()
@@ -59,8 +58,7 @@ impl Drains {
 }
 
 impl Agent {
-    /// Makes the soft end that the caller begins next wait for open requests, at most until `latest`. A drain
-    /// that has begun can only get shorter.
+    /// Starts a drain that delays a soft termination, at most until `latest`. Never extends a drain.
     pub(super) fn begin_drain(&mut self, id: &str, latest: i64, now: i64) {
         let Some(backend) = self.backends.get(id) else { return };
         let ms_max = if self.stopping.is_some() { STOP_DRAIN_MS_MAX } else { i64::MAX };
@@ -73,7 +71,7 @@ impl Agent {
         }
     }
 
-    /// Has a draining backend signalled. Its grace period begins now.
+    /// Ends a backend's drain and orders its guard to send SIGTERM. The grace period begins now.
     pub(super) fn finish_drain(&mut self, id: &str, now: i64) {
         if self.drains.remove(id) {
             let kill_at = self.grace_until(id, now).min(self.stopping.map_or(i64::MAX, |stop| stop.kill_at));
@@ -107,7 +105,7 @@ impl Agent {
         self.drains.polled_at = Some(now);
         let mut drained = Vec::new();
         for (id, drain) in self.drains.backends.iter_mut() {
-            // Proxies may go on sending requests until the controllers have the report.
+            // Keep draining until the report is acknowledged, since proxies may still send requests.
             let is_reporting = self.session.is_some() && self.outbox.holds(id);
             if is_reporting || !quiet.contains(id) {
                 drain.quiet_since = None;

@@ -1,5 +1,5 @@
-//! Ends backends for controllers, the lease, a liveness check or the drone's own stop. A controller's request
-//! is durable before it is acknowledged. After the drain, each repetition reaches the guard.
+//! Terminates backends for a controller, an expiring lease, a failed liveness check or the drone's shutdown.
+//! A controller's request is made durable before it is acknowledged.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
 use crate::backend_state::Lifecycle;
@@ -9,7 +9,7 @@ use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
 impl Agent {
-    /// A controller asks for an end.
+    /// Handles a controller's request to terminate a backend.
     pub(super) fn terminate(
         &mut self,
         action_id: String,
@@ -20,7 +20,7 @@ impl Agent {
     ) {
         if !self.backends.contains(id) {
             debug!(backend = id, "asked to end a backend that is not here");
-            // A deferred spawn may come again. If there is no room to remember the end, it is resent too.
+            // Acknowledge only if the request is remembered, since a deferred spawn may be resent.
             if self.admission.end_first(id, reason, self.longest_lease(), now) {
                 self.acknowledge(action_id);
             }
@@ -48,8 +48,8 @@ impl Agent {
         self.note_end(id, kind, reason, end.kill_at);
     }
 
-    /// A backend has failed its liveness check: it is terminated with its grace period. Clients know no
-    /// [`TerminationReason`] for that, so `problem` becomes the message.
+    /// Softly terminates a backend that has failed its liveness check. Clients have no [`TerminationReason`]
+    /// for that, so `problem` becomes the message.
     pub(super) fn not_live(&mut self, id: &str, problem: String, now: i64) {
         let watched = self.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
         if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem)) {
@@ -61,29 +61,29 @@ impl Agent {
         }
     }
 
-    /// Makes an end durable, unless one is being made durable just now, or there is no directory for it yet. Nor while the
-    /// directory is unread: it may hold the note of a harder end.
+    /// Writes an end note, unless a write is in progress or the directory does not exist yet. An unread
+    /// directory is skipped too, since it may hold the note of a harder termination.
     fn note_end(&mut self, id: &str, kind: TerminationKind, reason: TerminationReason, kill_at: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if backend.noted.writing || matches!(backend.phase, Phase::Preparing { .. } | Phase::Unread) {
             return;
         }
         backend.noted.writing = true;
-        // Why it was ended first is what is reported.
+        // Keep the reason of the first termination.
         let reason = backend.lifecycle.as_ref().and_then(Lifecycle::end_reason).unwrap_or(reason);
         let kill_boot_ms = self.clock.to_boot_ms(kill_at);
         let note = EndNote { boot_id: self.boot_id.clone(), kind, reason, kill_boot_ms };
         self.effects.push(Effect::NoteEnd { backend: id.to_owned(), note });
     }
 
-    /// Handles the write of an end note. A failure is retried when the controllers repeat the action.
+    /// Handles the result of writing an end note. A failed write is retried when the action is resent.
     pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;
         let Some(kind) = kind else {
             warn!(backend = id, "its end is not durable, so it is not acknowledged before it is carried out");
             if self.stopping.is_some() {
-                // No controller would repeat this end to the next drone, so the guard must know of it.
+                // Notify the guard now, since no controller would resend this termination to the next drone.
                 self.finish_drain(id, now);
             }
             return;
@@ -92,7 +92,7 @@ impl Agent {
         self.settle_end_acks(id);
     }
 
-    /// Acknowledges the ends that are durable, and notes the hardest of the others.
+    /// Acknowledges the terminations that are durable, and writes a note for the hardest of the rest.
     pub(super) fn settle_end_acks(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (noted, end) = (backend.noted.durable, backend.end);
@@ -114,14 +114,14 @@ impl Agent {
         }
     }
 
-    /// Begins an end, or makes one harder. False if there is nothing to begin.
+    /// Begins or escalates a termination. Returns false if the backend is gone or already ending that way.
     pub(super) fn end(&mut self, id: &str, end: End, now: i64) -> bool {
         let Some(backend) = self.backends.get_mut(id) else { return false };
         if !backend.is_alive() {
             return false;
         }
         let Some(lifecycle) = &mut backend.lifecycle else {
-            // Carried out once its record is known or durable.
+            // Store the request until the backend's record is known or durable.
             let before = backend.end;
             backend.end = Some(match before {
                 Some(before) if before.kind >= end.kind => before,
@@ -133,7 +133,7 @@ impl Agent {
         let changes = lifecycle.end(end.kind, end.reason);
         let begun = changes.end.is_some();
         if begun && backend.desired.is_none() {
-            // Its guard has still to be told.
+            // Store the request until the guard is connected.
             backend.end = Some(end);
         }
         let connecting = matches!(backend.phase, Phase::Connecting);
@@ -144,7 +144,7 @@ impl Agent {
         begun
     }
 
-    /// An end that has begun is asked for again: the guard may have missed it.
+    /// Resends a termination that is in progress to the guard, which may have missed it.
     fn deliver_again(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if let Some(desired) = &mut backend.desired
@@ -156,8 +156,8 @@ impl Agent {
         }
     }
 
-    /// Begins the drains of a drone that stops. Their ends are noted: after a crash, the next drone would
-    /// otherwise keep backends running that are reported as terminating.
+    /// Starts draining all backends at shutdown. Writes end notes, so that after a crash the next drone does
+    /// not keep backends running that are reported as terminating.
     pub(super) fn drain_all(&mut self, now: i64) {
         let ids: Vec<String> = self.in_use().cloned().collect();
         for id in ids {
@@ -173,7 +173,7 @@ impl Agent {
         }
     }
 
-    /// Ends all backends. `kill_at`: when those are killed that have a longer grace.
+    /// Terminates all backends. `kill_at` caps their grace periods.
     pub(super) fn end_all(
         &mut self,
         kind: TerminationKind,

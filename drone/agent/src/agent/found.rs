@@ -1,4 +1,4 @@
-//! What earlier drones have left, one backend at a time: none of them waits for another one.
+//! Adopts or cleans up the backends that earlier drones have left, each independently of the others.
 
 use super::guards::GUARD_TIMEOUT_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
@@ -11,7 +11,7 @@ use holdfast_types::planted::{Bug, planted};
 use tracing::{info, warn};
 
 impl Agent {
-    /// There was a directory at the start.
+    /// Registers a backend whose directory was found at startup, and requests a read of that directory.
     pub(super) fn found_directory(&mut self, id: String) {
         self.effects.push(Effect::Look { backend: id.clone() });
         self.add_backend(id, Backend::new(Phase::Unread));
@@ -19,14 +19,14 @@ impl Agent {
         self.unread += 1;
     }
 
-    /// A directory was read.
+    /// Handles the result of reading a backend's directory.
     pub(super) fn looked(&mut self, id: &str, judged: Option<Judged>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Unread) {
             return;
         }
         let Some(Judged { verdict, end }) = judged else {
-            // A look that failed has not found nothing.
+            // Retry a failed read, which does not mean that the directory is empty.
             self.timers.set(&id.to_owned(), Some(now.saturating_add(RETRY_MS)));
             return;
         };
@@ -36,7 +36,7 @@ impl Agent {
             backend.noted.durable = backend.noted.durable.max(Some(note.kind));
             let kill_at =
                 if note.boot_id == self.boot_id { self.clock.of_boot_ms(note.kill_boot_ms) } else { now };
-            // What was asked for in this process meanwhile can only be harder.
+            // Keep the kind of a termination requested meanwhile only if it is harder than the note's.
             let asked = backend.end.filter(|end| end.kind > note.kind);
             let kind = asked.map_or(note.kind, |end| end.kind);
             backend.end = Some(End { kind, reason: note.reason, kill_at });
@@ -88,7 +88,7 @@ impl Agent {
         self.settle_end_acks(id);
     }
 
-    /// Its record is known. An end that is noted or was asked for meanwhile is begun.
+    /// Loads a backend's record, and begins any termination that was noted or requested.
     fn know(&mut self, id: &str, record: &Record, now: i64) {
         let deadlines = self.deadlines_from_boot(record.soft_boot_ms, record.hard_boot_ms, now);
         let Some(backend) = self.backends.get_mut(id) else { return };
@@ -101,7 +101,7 @@ impl Agent {
         self.carry_out(id, Changes { states, end: None }, now, now);
     }
 
-    /// Spawns of its key wait until a controller has said whether it still holds it, or it is over.
+    /// Defers spawns of the backend's key until a controller has ruled on its lease, or the backend is over.
     fn delay_spawns(&mut self, id: &str, record: &Record) {
         let key = (record.key.namespace.clone(), record.key.name.clone());
         if let Some(backend) = self.backends.get_mut(id) {
@@ -110,7 +110,7 @@ impl Agent {
         self.delaying.entry(key).or_default().insert(id.to_owned());
     }
 
-    /// Nothing is left of it, and these are its last observations.
+    /// Applies the last `observations` of a backend that is gone, and reports its end.
     fn ended(&mut self, id: &str, observations: Vec<Observation>, now: i64) {
         let Some(lifecycle) = self.backends.get_mut(id).and_then(|backend| backend.lifecycle.as_mut()) else {
             return;
@@ -123,12 +123,12 @@ impl Agent {
         self.over(id, now);
     }
 
-    /// Its end was acknowledged before.
+    /// Drops a backend whose end needs no report, usually because it was already acknowledged.
     pub(super) fn was_finished(&mut self, id: &str, now: i64) {
         self.confirmed(id);
         self.admission.finished(id);
         let Some(backend) = self.remove_backend(id) else { return };
-        // Carried out: nothing of it is left.
+        // Acknowledge pending terminations, since the backend is gone.
         for (action_id, _) in backend.end_acks {
             self.acknowledge(action_id);
         }
@@ -169,16 +169,15 @@ impl Agent {
         if let Some(backend) = self.backends.get_mut(id) {
             backend.phase = Phase::Ending;
         }
-        // However long that takes, it holds its key no longer than this.
+        // However long the cleanup takes, the backend's key has expired by this time.
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
         let over_at = self.started_at.saturating_add_unsigned(expiry_ms.saturating_add(kill_ms));
         self.timers.set(&id.to_owned(), Some(over_at));
         self.effects.push(Effect::EndLeft { backend: id.to_owned() });
     }
 
-    /// Sets the timeout for a guard's greeting. A living guard holds its deadline meanwhile, which was
-    /// granted just before this drone started at the latest. If the backend is to be killed and its guard
-    /// cannot be reached, the guard is killed instead.
+    /// Sets the timeout for a guard's greeting to the latest hard deadline that it can have. If the backend
+    /// is to be killed, the timeout is short. The guard is killed when the timeout expires.
     pub(super) fn set_greeting_timeout(&mut self, id: &str, now: i64) {
         let lease = self.lease_of(id);
         let (kill_ms, _) = Self::kill_and_expiry_ms(lease);
@@ -193,7 +192,7 @@ impl Agent {
         self.timers.set(&id.to_owned(), Some(until.saturating_add(GUARD_TIMEOUT_MS)));
     }
 
-    /// The lease has become known: guards that have not greeted are waited for by it.
+    /// Recomputes the greeting timeouts once the cluster's lease timing is known.
     pub(super) fn set_greeting_timeouts(&mut self, now: i64) {
         let connecting = |backend: &Backend| matches!(backend.phase, Phase::Connecting);
         let ids: Vec<String> =
@@ -203,7 +202,7 @@ impl Agent {
         }
     }
 
-    /// A backend's phase has taken too long.
+    /// Handles the timeout of a backend's current phase.
     pub(super) fn timer_fired(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         match &backend.phase {
@@ -220,21 +219,21 @@ impl Agent {
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });
             }
-            // Other drones may start its successor by now, so this one may too.
+            // The key has expired, so stop deferring its spawns. Other drones may already start them.
             Phase::Ending => self.confirmed(id),
             Phase::Watched => self.await_guard(id, now),
             Phase::Over => {}
         }
     }
 
-    /// The guard of an earlier drone's backend commands it for this drone from now on.
+    /// Adopts an inherited backend whose guard has sent its greeting. `told` is the guard's current state.
     pub(super) fn greeted(&mut self, id: &str, told: Update, now: i64) {
         let deadlines = self.deadlines_from_boot(told.soft_boot_ms, told.hard_boot_ms, now);
         let told_end = told.end.map(|end| match end {
             EndNow::Soft { kill_boot_ms } => (TerminationKind::Soft, self.clock.of_boot_ms(kill_boot_ms)),
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
-        // The lease of a cluster that the drone is moving to says nothing about this backend.
+        // Ignore the lease of a cluster that the drone is moving to, which does not apply to this backend.
         let lease = if self.cluster.moving_to.is_none() { self.lease_of(id) } else { None };
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(lease);
         let Some(backend) = self.backends.get_mut(id) else { return };
@@ -252,7 +251,7 @@ impl Agent {
             ready: told.ready,
             deliveries: 0,
         };
-        // An end that the guard has begun continues. If it is not noted, its reason is no longer known.
+        // Continue a termination that the guard has begun. Without a note, its reason counts as external.
         let states = told_end
             .map(|(kind, _)| lifecycle.end(kind, TerminationReason::External).states)
             .unwrap_or_default();
@@ -273,12 +272,12 @@ impl Agent {
             options: Box::new(options),
         });
         self.guarded(id, deadlines.hard_terminate_at, now);
-        // What was noted or asked for, and the guard was not told.
+        // Find a noted or requested termination that the guard has not received.
         let news = end.filter(|kind| desired.end.is_none_or(|told| told < *kind));
         if let (Some(TerminationKind::Soft), Some(latest)) = (news, noted_signal_at) {
             self.begin_drain(id, latest, now);
         }
-        // The guard may have greeted after the grace that was noted. It has not asked the backend to end yet.
+        // Give a full grace period even if the noted one has passed, since the backend has had no signal yet.
         let kill_at = noted_kill_at.unwrap_or(i64::MIN).max(self.grace_until(id, now));
         self.carry_out(id, Changes { states, end: news }, kill_at, now);
         if let Some(kind) = desired.end {
@@ -286,7 +285,7 @@ impl Agent {
         }
     }
 
-    /// A guard that was being connected to has ended: its directory says what became of the backend.
+    /// Rereads the directory of a backend whose guard exited before sending its greeting.
     pub(super) fn guard_ended(&mut self, id: String) {
         let Some(backend) = self.backends.get_mut(&id) else { return };
         if matches!(backend.phase, Phase::Connecting) {
@@ -297,7 +296,7 @@ impl Agent {
         }
     }
 
-    /// All that was found of a backend whose guard was not there is ended.
+    /// Handles the completed cleanup of a backend that had no guard.
     pub(super) fn left_ended(&mut self, id: &str, left: Left, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Ending) {
@@ -319,7 +318,7 @@ impl Agent {
             }
             return;
         }
-        // Which key it held is not known, so nothing can be reported: its key expires.
+        // Without a record the key is unknown, so nothing can be reported and the key expires.
         self.effects.push(Effect::Forget { backend: id.to_owned() });
         self.was_finished(id, now);
     }

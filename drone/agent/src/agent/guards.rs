@@ -1,17 +1,17 @@
-//! A guard may stall at any moment. So a key is renewed only until the hard deadline that its guard has acknowledged, and a
-//! guard that misses that deadline, or the end of a grace period, is ended with its backend.
+//! Detects stalled guards. A key is renewed only until the hard deadline that its guard has acknowledged. A
+//! guard that misses that deadline, or the end of a grace period, is killed with its backend.
 
 use super::{Agent, End, Phase};
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use tracing::warn;
 
-/// How long to wait for a guard that is late. The time counts from when this process notices, because after a
-/// pause of its own the guard's response may still be unread.
+/// How long to wait for a late guard. The time counts from when the drone notices, because after a pause of
+/// the drone itself the guard's response may still be unread.
 pub(super) const GUARD_TIMEOUT_MS: i64 = 1_000;
 
 impl Agent {
-    /// The guard of a backend has this hard deadline, in drone time.
+    /// Records that a backend's guard has acknowledged the hard deadline `until`, in drone time.
     pub(super) fn guarded(&mut self, id: &str, until: i64, now: i64) {
         if let Some(backend) = self.backends.get_mut(id) {
             backend.guarded_until = backend.guarded_until.max(until);
@@ -19,13 +19,13 @@ impl Agent {
         self.await_guard(id, now);
     }
 
-    /// Whether a backend's key is still worth renewing.
+    /// Returns true if the guard's acknowledged deadline has not passed, so that the key may be renewed.
     pub(super) fn is_guarded(&self, id: &str, now: i64) -> bool {
         self.backends.get(id).is_some_and(|backend| now < backend.guarded_until)
             || planted(Bug::RenewsWithoutGuard)
     }
 
-    /// Sets the timer of a watched backend to when its guard is late, or ends the backend if it is.
+    /// Sets a supervised backend's timer to when its guard will be late, or kills the backend if it is.
     pub(super) fn await_guard(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if planted(Bug::RenewsWithoutGuard) {
@@ -35,7 +35,7 @@ impl Agent {
         let due = match desired.end {
             None => backend.guarded_until,
             Some(TerminationKind::Soft) => backend.guarded_until.min(desired.kill_at),
-            // The key is renewed no more, and the runtime kills a guard that does not kill.
+            // No timer is needed: renewals have stopped, and the runtime kills a guard that is too slow.
             Some(TerminationKind::Hard) => return self.timers.set(&id.to_owned(), None),
         };
         backend.overdue_since = (now >= due).then(|| backend.overdue_since.unwrap_or(now));

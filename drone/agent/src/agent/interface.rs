@@ -1,4 +1,4 @@
-//! What goes into the agent and what comes out.
+//! The agent's inputs and effects.
 
 use crate::activity::{PortActivity, ScanTarget};
 use crate::backend_state::{Desired, Left, Observation};
@@ -10,160 +10,146 @@ use holdfast_types::guard::Update;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-/// What the agent learns.
 #[derive(Debug)]
 pub enum Input {
-    /// Nothing but the time.
+    /// Only time has passed.
     Tick,
     /// A controller has answered the handshake. Sessions are numbered in the order of their handshakes.
     Connected { session: u64, handshake: ControllerHandshake },
-    /// A controller has sent something.
     Message { session: u64, message: Box<MessageToDrone> },
-    /// A session is over.
     Lost { session: u64 },
-    /// [`Effect::Create`] is done.
+    /// The result of [`Effect::Create`].
     Created {
         backend: String,
-        /// Its address, or why it is not durable.
         result: Result<SocketAddr, CreateFailure>,
     },
-    /// [`Effect::NoteEnd`] is done.
+    /// The result of [`Effect::NoteEnd`].
     EndNoted {
         backend: String,
-        /// What is durable now; nothing if the disk failed.
+        /// The kind of termination that is now durable, or `None` if the write failed.
         kind: Option<TerminationKind>,
     },
-    /// [`Effect::Look`] is done. Nothing if the look failed.
+    /// The result of [`Effect::Look`].
     Looked {
         backend: String,
-        /// What its directory says.
+        /// The backend's state according to its directory, or `None` if the read failed.
         judged: Option<Box<Judged>>,
     },
-    /// The guard of an earlier drone's backend has greeted, and waits for [`Effect::Adopt`].
+    /// An inherited backend's guard has sent its greeting, and waits for [`Effect::Adopt`].
     Greeted {
         backend: String,
-        /// What the guard was told last.
+        /// The last update that the guard received.
         told: Update,
     },
-    /// The guard of an earlier drone's backend has ended before it greeted.
+    /// An inherited backend's guard has exited before sending its greeting.
     GuardEnded { backend: String },
-    /// [`Effect::EndLeft`] is done.
+    /// The result of [`Effect::EndLeft`].
     LeftEnded {
         backend: String,
-        /// What is left of it all the same.
         left: Left,
     },
-    /// The watch over a backend has found something out.
+    /// An observation from a backend's runtime or probes.
     Observed { backend: String, observation: Observation },
     /// A backend has failed its liveness check.
     NotLive {
         backend: String,
-        /// How it has failed, for people.
         problem: String,
     },
     /// The result of a poll: each backend, its token, and its connections, or `None` if the poll failed.
     Connections(Vec<(String, u64, Option<PortActivity>)>),
-    /// [`Effect::PollDraining`] is done.
+    /// The result of [`Effect::PollDraining`].
     DrainingPolled {
-        /// The backends that were seen to have no connection.
+        /// The backends that have no connections.
         quiet: BTreeSet<String>,
     },
-    /// [`Effect::KeepClusterId`] is done.
+    /// The result of [`Effect::KeepClusterId`].
     ClusterIdKept { durable: bool },
-    /// The drone is to stop; the second time, at once.
+    /// Shut down gracefully, or immediately the second time.
     Stop,
-    /// The drone is to exit and end nothing: guards hold the deadlines until the next drone adopts them. It first
-    /// finishes the starts that are under way.
+    /// Exit for a reload, once the starts in progress have finished. The backends keep running, and their
+    /// guards enforce the deadlines until the next drone adopts them.
     Leave,
 }
 
-/// Why a backend was not made durable.
+/// Why a backend's record could not be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CreateFailure {
-    /// Its directory exists, so it was taken on before.
+    /// The backend's directory exists, so it was accepted before.
     Exists,
     /// No port was free, or the disk failed.
     Failed {
         problem: String,
-        /// The directory may exist anyway. Another attempt could not tell it from an earlier process's.
+        /// The directory may exist anyway, so a retry would mistake it for an earlier process's.
         left: bool,
     },
 }
 
-/// A backend that is to be made durable and then started.
+/// An accepted request to start a backend.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Spawn {
-    /// Its id.
     pub backend: String,
     pub executable: Executable,
     pub key: KeyConfig,
     pub token: u64,
-    /// One token for all connections.
+    /// The connection token that all users of the backend share, if any.
     pub static_token: Option<String>,
     /// The deadlines, in drone time.
     pub deadlines: Deadlines,
-    /// How it is watched and ended.
     pub options: RunOptions,
 }
 
-/// What the loop has to do.
+/// An action that the event loop must carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// Send this to the controller of the newest session.
+    /// Send this message to the current session's controller.
     Send(Box<MessageFromDrone>),
     /// Find a port for a backend and make its record durable.
     Create(Box<Spawn>),
-    /// Start a backend that is durable.
+    /// Start a backend whose record is durable.
     Start {
         spawn: Box<Spawn>,
-        /// Where it has to listen.
         address: SocketAddr,
-        /// What is wanted of it.
         desired: Desired,
     },
-    /// Pass on what is wanted of a backend by now.
+    /// Forward a backend's new desired state to its runtime.
     SetDesired { backend: String, desired: Desired },
-    /// Make an end durable.
+    /// Durably record a termination request.
     NoteEnd { backend: String, note: EndNote },
-    /// Remove what is durable of a backend, which is over.
+    /// Remove the journal of a backend that is over.
     Forget { backend: String },
     /// Read a backend's directory.
     Look { backend: String },
-    /// Connect to the guard of an earlier drone's backend, for as long as it takes.
+    /// Connect to an inherited backend's guard, without a timeout.
     Connect {
         backend: String,
         address: SocketAddr,
-        /// Its key's own timeline, if it has one.
+        /// The key's own lease timing, if any.
         lease: Option<LeaseConfig>,
-        /// Its liveness check, if it has one.
         live: Option<LiveCheck>,
     },
-    /// Watch over a backend whose guard has greeted.
+    /// Supervise a backend whose guard has sent its greeting.
     Adopt {
         backend: String,
-        /// What its guard was told last.
+        /// The desired state that the guard already has.
         desired: Desired,
         address: SocketAddr,
-        /// How it is watched.
         options: Box<RunOptions>,
     },
-    /// End whatever is left of a backend, its guard first, for as long as that takes.
+    /// Kill a backend's guard and then its remaining processes, without a timeout.
     EndLeft { backend: String },
-    /// Nothing of a backend is left: it is watched no more, and its port is free again.
+    /// Stop supervising a backend that is gone, and release its port.
     Release {
         backend: String,
-        /// Its address, if it has one.
         address: Option<SocketAddr>,
     },
-    /// Look for connections to this backend from now on.
+    /// Start polling this backend's connections.
     WatchConnections {
         backend: String,
         token: u64,
-        /// Where its connections are seen.
         scan_target: ScanTarget,
     },
-    /// Find out, once, which of these backends have no connection left.
+    /// Poll once which of these draining backends have no connections.
     PollDraining(Vec<(String, ScanTarget)>),
-    /// Make the cluster's id durable.
+    /// Store the cluster id durably.
     KeepClusterId(String),
 }

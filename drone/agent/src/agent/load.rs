@@ -1,22 +1,21 @@
-//! What metrics show of an agent.
+//! The agent's metrics.
 
 use super::Agent;
 use holdfast_api::BackendStatus;
 use std::collections::BTreeMap;
 
-/// What a drone has to do at one moment.
+/// A snapshot of a drone's load, for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Load {
-    /// Whether there is a session with a controller.
     pub is_connected: bool,
-    /// Backends that are not over, by the last status that was reported.
+    /// The number of live backends, by their last reported status.
     pub backends: BTreeMap<BackendStatus, i64>,
-    /// Time until the first of them is ended if no key is renewed any more, in milliseconds.
+    /// The time until the first backend would be terminated if renewals stopped.
     pub lease_left_ms: Option<i64>,
 }
 
 impl Agent {
-    /// Walks over all backends.
+    /// Computes the drone's load by scanning all backends.
     pub fn load(&self, now: i64) -> Load {
         let mut backends = BTreeMap::new();
         for (_, backend) in self.backends.iter().filter(|(_, backend)| backend.is_alive()) {

@@ -12,25 +12,22 @@
 //!                            └──of another machine, or a newer drone's──▶ Unreported (named; its key has to expire)
 //! ```
 //!
-//! Backends are independent: if one of them has to wait (for a disk, a guard, an engine, a process that does not die), the
-//! others do not.
+//! Backends are independent: one that waits for a disk, a guard or an unkillable process delays no other.
 //!
 //! Invariants, checked after every step of the property test in `tests/property.rs`:
 //!
-//! 1. **Never started after it was reported.** A spawn that was reported or acknowledged without being started is never
-//!    started by this process, nor by a later one if a controller has applied what was said. One that this process has no
-//!    room to remember is neither reported nor acknowledged.
-//! 2. **Acknowledged means durable or carried out.** A spawn is acknowledged, and a living state of it reported, only after
-//!    its record is durable. One that cannot be made durable for a while is reported as ended. A terminate is
-//!    acknowledged only after its note is durable, or after nothing of the backend is left. The next drone carries out
-//!    what is noted.
+//! 1. **Never started after it was reported.** A spawn that was reported or acknowledged without being
+//!    started is never started by this process, nor by a later one if a controller has applied the report. A
+//!    spawn that this process has no room to remember is neither reported nor acknowledged.
+//! 2. **Acknowledged means durable or carried out.** A spawn is acknowledged, and a live state reported, only
+//!    after its record is durable. If that keeps failing, the backend is reported as ended. A termination is
+//!    acknowledged only after its note is durable or the backend is gone. The next drone acts on the note.
 //! 3. **Started at most once**, in this and in all later processes, and only by a spawn of this incarnation before its
 //!    soft deadline.
 //! 4. **`terminated` only when nothing is left**, as shown by the guard, its outcome or a [`crate::Proof`].
 //! 5. **The list is complete.** It names every backend on the disk whose end is not acknowledged.
 //! 6. **Only the newest session counts.** Older ones get no messages, and their requests are ignored.
-//! 7. **An end is never taken back**, only made harder. Once its drain is over, it is delivered to the guard
-//!    each time that it is asked for.
+//! 7. **A termination is never cancelled**, only escalated. After the drain, each request reaches the guard.
 //! 8. **Everything is bounded**: see `check`.
 //! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last: see
 //!    [`Observation::Holds`].
@@ -75,62 +72,61 @@ use session::Listing;
 use std::collections::BTreeSet;
 use tracing::{error, info, warn};
 
-/// Longest time that a stopping drone waits for its backends, in milliseconds, whatever grace they have.
+/// How long a stopping drone waits for its backends before it kills them, regardless of their grace periods.
 pub const STOP_MS_MAX: i64 = 30_000;
-/// Longest time that it waits for them after it has killed those that were left, in milliseconds.
+/// How long a stopping drone waits for its backends after killing them.
 pub const STOP_KILL_MS: i64 = 3_000;
-/// Longest time that it waits for the last acknowledgements once its backends are gone, in milliseconds.
+/// How long a stopping drone waits for the last acknowledgements once its backends are gone.
 pub const STOP_REPORT_MS: i64 = 3_000;
-/// Time between two notices that this drone is stopping, in milliseconds.
+/// Interval between repeated notices that this drone is draining.
 const DRAINING_AGAIN_MS: i64 = 1_000;
-/// Time between two attempts at what failed on the disk, in milliseconds.
+/// Interval between retries of failed disk operations.
 const RETRY_MS: i64 = 1_000;
-/// Most actions of one backend that wait for being durable; controllers repeat the others.
+/// Limit on a backend's actions that wait to become durable. Controllers resend any others.
 const ACTIONS_PER_BACKEND_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
 struct Stopping {
-    /// When to kill what is left, in drone time.
+    /// When to kill the remaining backends, in drone time.
     kill_at: i64,
     /// When to exit in any case, in drone time.
     leave_at: i64,
-    /// When the last backend was gone, in drone time.
+    /// When the last backend ended, in drone time.
     over_at: Option<i64>,
 }
 
-/// Which cluster's keys the backends hold.
+/// The id of the cluster whose keys the backends hold.
 #[derive(Debug, Default)]
 struct Cluster {
-    /// As it is durable.
+    /// The id that is stored on disk.
     known: Option<String>,
-    /// The one that is being made durable.
+    /// The id that is being written to disk.
     keeping: Option<String>,
-    /// When that is tried again after the disk failed, in drone time.
+    /// When to retry a failed write of the id, in drone time.
     keep_again_at: Option<i64>,
-    /// The one that the backends are being ended for, and how long they are waited for, in drone time.
+    /// The cluster that the drone is moving to, and the drone time until which it waits for backends to end.
     moving_to: Option<(String, i64)>,
-    /// As the controller of the newest session says.
+    /// The id that the newest session's controller reported.
     session: Option<String>,
 }
 
-/// What an agent starts with.
+/// The initial state of an [`Agent`].
 #[derive(Debug)]
 pub struct Start {
-    /// Turns drone time into `CLOCK_BOOTTIME` and back.
     pub clock: DroneClock,
     pub incarnation: String,
     pub boot_id: String,
-    /// The cluster whose id is durable.
+    /// The cluster id stored on disk, if any.
     pub cluster_id: Option<String>,
-    /// What has a directory.
+    /// The backends that have a directory.
     pub found: Vec<String>,
-    /// What has a living guard on this machine, even if its directory is gone or elsewhere.
+    /// The backends that have a live guard on this machine, even if their directory is gone or elsewhere.
     pub guarded: BTreeSet<String>,
-    /// For spreading renewals.
+    /// The random seed for renewal jitter.
     pub seed: u64,
 }
 
-/// The drone's decisions: see the module.
+/// The drone's state machine, described in the module's documentation.
 #[derive(Debug)]
 pub struct Agent {
     clock: DroneClock,
@@ -144,27 +140,26 @@ pub struct Agent {
     activity: Tracker,
     drains: Drains,
     backends: Table<String, Backend>,
-    /// Of `backends`, which only `add_backend` and `remove_backend` may grow and shrink.
+    /// The digest of `backends`. Add and remove entries only through `add_backend` and `remove_backend`.
     digest: BackendsDigest,
-    /// Per key, the backends of earlier drones whose keys no controller has renewed or refused yet. Spawns for the same
-    /// key wait for them.
+    /// Inherited backends whose leases are not yet renewed or refused, by key. Spawns of that key wait.
     delaying: Table<(String, String), BTreeSet<String>>,
     /// See [`Start::guarded`].
     guarded_at_start: BTreeSet<String>,
     /// See [`Start::found`]. A backend with a damaged journal leaves `backends` without proof of its end.
     found_at_start: BTreeSet<String>,
-    /// When a backend's phase takes too long.
+    /// When each backend's current phase times out.
     timers: Schedule<String>,
     /// The number of backends that are not over.
     alive: usize,
     /// The number of directories that were not read yet.
     unread: usize,
-    /// The session that is open.
+    /// The number of the open session, if any.
     session: Option<u64>,
-    /// The newest session that there was.
+    /// The highest session number seen so far.
     newest_session: u64,
     listing: Option<Listing>,
-    /// The timeline that the cluster was formed with.
+    /// The cluster's default lease timing, fixed when it was formed.
     lease: Option<LeaseConfig>,
     /// The cluster's ceiling for ttls, if it is above the expiry of `lease`.
     max_ttl_ms: Option<u64>,
@@ -172,13 +167,13 @@ pub struct Agent {
     stopping: Option<Stopping>,
     reload: Option<PendingReload>,
     left: bool,
-    /// When to tell the controllers again that this drone is draining, in drone time, until they acknowledge.
+    /// When to resend the draining notice, in drone time. `None` once it is acknowledged.
     say_draining_at: Option<i64>,
     effects: Vec<Effect>,
 }
 
 impl Agent {
-    /// An agent that knows nothing but which directories there are, and its first effects.
+    /// Creates an agent, and returns it with the effects that read the backends' directories.
     pub fn new(start: Start, now: i64) -> (Self, Vec<Effect>) {
         let Start { clock, incarnation, boot_id, cluster_id, found, guarded, seed } = start;
         let mut agent = Self {
@@ -219,9 +214,9 @@ impl Agent {
         (agent, effects)
     }
 
-    /// Takes an input at a moment of drone time. Moments do not go back.
+    /// Processes an input at the drone time `now`, which must never decrease, and returns the effects.
     pub fn step(&mut self, input: Input, now: i64) -> Vec<Effect> {
-        // Deadlines first: an answer that waited in the queue past its deadline is too late.
+        // Handle deadlines first, so that a response that was queued past its deadline counts as late.
         self.due(now);
         self.take(input, now);
         self.poll_drains(now);
@@ -238,7 +233,7 @@ impl Agent {
                 self.message(*message, now);
             }
             Input::Lost { session } if self.session == Some(session) => self.lost(),
-            // A session that was replaced.
+            // Ignore events of a replaced session.
             Input::Message { .. } | Input::Lost { .. } => {}
             Input::Created { backend, result } => self.created(&backend, result, now),
             Input::EndNoted { backend, kind } => self.end_noted(&backend, kind, now),
@@ -256,7 +251,7 @@ impl Agent {
         }
     }
 
-    /// Does what is due by now.
+    /// Handles the renewals, deadlines and timers that are due at `now`.
     fn due(&mut self, now: i64) {
         let mut renewals = Vec::new();
         let jitter = &mut self.jitter;
@@ -299,7 +294,7 @@ impl Agent {
         self.admission.tidy(now);
     }
 
-    /// Sends what is due: notices, pages of the list, reports.
+    /// Sends the due draining notice, backend list pages, activity notices and state reports.
     fn say(&mut self, now: i64) {
         if self.session.is_none() {
             return;
@@ -317,7 +312,7 @@ impl Agent {
         }
     }
 
-    /// When the agent next has work without an input, in drone time. That moment may have passed.
+    /// Returns the drone time at which the agent next needs a tick, which may be in the past.
     pub fn next_wake(&self) -> Option<i64> {
         let stopping = self.stopping.map(|s| s.kill_at.min(s.leave_at));
         let moving = self.cluster.moving_to.as_ref().map(|(_, until)| *until);
@@ -336,7 +331,7 @@ impl Agent {
         always.into_iter().flatten().chain(connected).chain(self.drains.next_wake()).min()
     }
 
-    /// Whether the drone may exit: it is to leave, or its stop is complete and reported, or has timed out.
+    /// Returns true if the drone may exit: for a reload, or because its shutdown is complete or timed out.
     pub fn has_stopped(&mut self, now: i64) -> bool {
         if self.left {
             return true;
@@ -345,7 +340,7 @@ impl Agent {
         if self.alive == 0 {
             let over_at = *stopping.over_at.get_or_insert(now);
             stopping.leave_at = stopping.leave_at.min(over_at.saturating_add(STOP_REPORT_MS));
-            // Without that notice the controllers count the drone as ready until they miss its heartbeats.
+            // Wait for the draining notice's ack, without which the drone would still count as ready.
             let awaits_ack = self.session.is_some() && self.say_draining_at.is_some();
             if self.outbox.is_empty() && !(awaits_ack && now < over_at.saturating_add(DRAINING_AGAIN_MS)) {
                 return true;
@@ -360,8 +355,8 @@ impl Agent {
         late
     }
 
-    /// Keeps a backend from ending as idle before `until`, in place of any earlier such time. Returns false, and does nothing, if
-    /// its end has begun. The next [`Agent::step`] tells the controller.
+    /// Keeps a backend from counting as idle before `until`, replacing any earlier such time. Returns false
+    /// if it is already terminating. The next [`Agent::step`] notifies the controller.
     pub fn keep_awake(&mut self, id: &str, until: i64, now: i64) -> bool {
         let is_running = self.backends.get(id).is_some_and(|backend| {
             matches!(backend.phase, Phase::Connecting | Phase::Watched)
@@ -373,17 +368,17 @@ impl Agent {
         is_running
     }
 
-    /// The backends that are not over: their directories are in use.
+    /// Returns the backends that may still be running, whose directories must be kept.
     pub fn in_use(&self) -> impl Iterator<Item = &String> {
         self.backends.iter().filter(|(_, backend)| backend.is_alive()).map(|(id, _)| id)
     }
 
-    /// The least time that any key leaves for a renewal, in milliseconds; `None` without keys.
+    /// Returns the shortest renewal window of any key in milliseconds, or `None` without keys.
     pub fn renewal_room_ms(&self) -> Option<u64> {
         self.keeper.room_ms(self.lease)
     }
 
-    /// A timeline that no key of the cluster exceeds, if the cluster is known.
+    /// Returns an upper bound on the lease timing of any key, once the cluster's settings are known.
     fn longest_lease(&self) -> Option<LeaseConfig> {
         let formed = self.lease?;
         let own = LeaseConfig::of_ttl(self.max_ttl_ms.unwrap_or(formed.expiry_ms));
@@ -395,7 +390,7 @@ impl Agent {
         })
     }
 
-    /// The timeline of a backend's key; the longest one while its record is not known.
+    /// Returns the lease timing of a backend's key, or the longest possible while its record is unknown.
     fn lease_of(&self, id: &str) -> Option<LeaseConfig> {
         match self.backends.get(id).filter(|backend| backend.token.is_some()) {
             Some(backend) => backend.lease.or(self.lease),
@@ -403,7 +398,7 @@ impl Agent {
         }
     }
 
-    /// The time allowed for a kill to take effect, and the furthest that a deadline can lie ahead.
+    /// Returns the time allowed for a kill to take effect, and the furthest that a deadline can lie ahead.
     fn kill_and_expiry_ms(lease: Option<LeaseConfig>) -> (u64, u64) {
         lease.map_or((KILL_MS_MAX, EXPIRY_MS_MAX), |lease| (lease.kill_ms(), lease.expiry_ms))
     }
@@ -428,7 +423,7 @@ impl Agent {
         }
         info!(backends = self.alive, "stopping");
         self.reload = None;
-        // What is started from now on would be ended at once.
+        // Announce draining, since any new backend would be terminated at once.
         self.say_draining_at = Some(now);
         let kill_at = now.saturating_add(STOP_MS_MAX);
         let leave_at = kill_at.saturating_add(STOP_KILL_MS);
@@ -437,10 +432,10 @@ impl Agent {
         self.end_all(TerminationKind::Soft, TerminationReason::Swept, kill_at, now);
     }
 
-    /// Reports the changes of a backend's state, and passes an end on to the keeper and the guard.
+    /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // The leader starts further kept keys and alarms on this drone only when earlier ones are `waiting`.
+        // Report `waiting` at once for kept keys and alarms, since the leader paces further starts by it.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();
@@ -467,12 +462,12 @@ impl Agent {
         }
     }
 
-    /// Whether controllers may need this backend's connections. No idle limit is added after a spawn.
+    /// Returns false if the backend's spawn ruled out an idle limit, so that its connections need no polling.
     pub fn may_have_idle_limit(&self, id: &str) -> bool {
         self.backends.get(id).is_none_or(|backend| !backend.options.no_idle_limit)
     }
 
-    /// When the grace of a soft end that begins now, or after the backend's drain, is over, in drone time.
+    /// Returns the drone time at which the grace period ends, counted from now or from the end of the drain.
     fn grace_until(&self, id: &str, now: i64) -> i64 {
         let options = self.backends.get(id).map(|backend| &backend.options);
         let from = self.drains.until(id).unwrap_or(now);
@@ -483,7 +478,7 @@ impl Agent {
         self.effects.push(Effect::SetDesired { backend: id.to_owned(), desired });
     }
 
-    /// Something was found out of a backend that is watched.
+    /// Handles an observation about a supervised backend.
     fn observed(&mut self, id: &str, observation: Observation, now: i64) {
         let observation = match observation {
             Observation::Metrics(metrics) => {
@@ -524,7 +519,7 @@ impl Agent {
                 *desired
             });
         if let Some(desired) = first_answer {
-            // Its guard tells a later drone, which then does not wait for an answer again.
+            // Record readiness in the guard, so that a later drone does not probe for it again.
             self.set_desired(id, desired);
         }
         self.carry_out(id, changes, self.grace_until(id, now), now);
@@ -532,7 +527,7 @@ impl Agent {
             self.watch_connections(id);
         }
         if failed || (exited && !ends_softly) {
-            // What is left of it is killed. In a soft end it has the grace, and the key is renewed.
+            // Stop renewing, except in a soft termination, which needs the key for its grace period.
             self.keeper.ending(id, TerminationKind::Hard);
         }
         if gone {
@@ -540,7 +535,7 @@ impl Agent {
         }
     }
 
-    /// Connections are looked at from the first answer on.
+    /// Starts polling the connections of a backend that has become ready.
     fn watch_connections(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Some(token), Some(scan_target)) = (backend.token, backend.connections_at()) else { return };
@@ -556,7 +551,7 @@ impl Agent {
         }
     }
 
-    /// Nothing of a backend is left, and that is reported.
+    /// Releases the resources of a backend that is gone and whose end has been queued for reporting.
     fn over(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !backend.is_alive() {
@@ -566,7 +561,7 @@ impl Agent {
         backend.desired = None;
         backend.connections_watched = false;
         self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
-        // Carried out.
+        // Acknowledge all pending actions, since the backend's end has carried them out.
         let acks = std::mem::take(&mut backend.spawn_acks).into_iter();
         let acks: Vec<String> = acks.chain(backend.end_acks.drain(..).map(|(id, _)| id)).collect();
         for action_id in acks {
@@ -581,8 +576,7 @@ impl Agent {
         self.move_on(now);
     }
 
-    /// A controller has said whether an adopted backend holds its key, or the backend is over: spawns for its key need not
-    /// wait for it any more.
+    /// Unblocks spawns of an adopted backend's key, once its renewal is answered or the backend is over.
     fn confirmed(&mut self, id: &str) {
         let Some(key) = self.backends.get_mut(id).and_then(|backend| backend.delays.take()) else { return };
         if let Some(delaying) = self.delaying.get_mut(&key) {
@@ -593,7 +587,7 @@ impl Agent {
         }
     }
 
-    /// The deadlines of an earlier drone's backend, turned into this process's time.
+    /// Converts an inherited backend's deadlines to this process's drone time, with a renewal due at once.
     fn deadlines_from_boot(&self, soft_boot_ms: i64, hard_boot_ms: i64, now: i64) -> Deadlines {
         let soft_terminate_at = self.clock.of_boot_ms(soft_boot_ms);
         Deadlines {
@@ -605,7 +599,6 @@ impl Agent {
 }
 
 impl Stopping {
-    /// The kill was ordered already.
     fn is_killing(&self) -> bool {
         self.kill_at == i64::MAX
     }

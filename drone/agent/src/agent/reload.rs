@@ -8,11 +8,11 @@ use holdfast_api::BackendStatus;
 use std::collections::BTreeMap;
 use tracing::{info, warn};
 
-/// Longest wait for starts, in milliseconds. `holdfast upgrade` waits five minutes for the next drone.
+/// How long a reload waits for starts. `holdfast upgrade` waits five minutes for the next drone.
 pub(super) const RELOAD_MS_MAX: i64 = 240_000;
-/// A start that takes longer than this counts as slow, in milliseconds.
+/// A start that takes longer than this counts as slow.
 pub(super) const QUICK_START_MS: i64 = 5_000;
-/// A spawn is left to the next drone only if its soft deadline is further away than this, in milliseconds.
+/// A spawn is deferred to the next drone only if its soft deadline is further away than this.
 const DEFERRED_LEASE_MS_MIN: i64 = 3 * QUICK_START_MS;
 
 /// A reload that waits for starts. All times are drone time.
@@ -27,8 +27,8 @@ pub(super) struct PendingReload {
 }
 
 impl PendingReload {
-    /// Whether to leave a spawn unacknowledged, so that the controllers send it again, probably to the next drone. Without
-    /// that a busy drone would always have a start to wait for. Behind a slow start no spawn is deferred.
+    /// Returns true if a spawn should stay unacknowledged, so that it is resent to the next drone. Otherwise
+    /// a busy drone would always have a start to wait for. No spawn is deferred during a slow start.
     pub(super) fn defers(&self, soft_terminate_at: i64, now: i64) -> bool {
         soft_terminate_at.saturating_sub(now) > DEFERRED_LEASE_MS_MIN
             && self.starts.values().all(|since| now - since < QUICK_START_MS)
@@ -39,10 +39,10 @@ impl PendingReload {
     }
 }
 
-/// Whether a reload that has waited `waited_ms` for this backend must wait longer.
+/// Returns true if a reload that has waited `waited_ms` for this backend must keep waiting.
 fn delays_reload(backend: &Backend, waited_ms: i64) -> bool {
     match backend.phase {
-        // The disk may hang. The spawn is not acknowledged, so the next drone gets it unless the write completes.
+        // Wait only briefly, since the disk may hang. If the write fails, the next drone gets the spawn.
         Phase::Preparing { .. } => waited_ms < QUICK_START_MS,
         Phase::Watched => {
             backend.latest.as_ref().is_some_and(|state| state.status() < BackendStatus::Waiting)
@@ -52,7 +52,7 @@ fn delays_reload(backend: &Backend, waited_ms: i64) -> bool {
 }
 
 impl Agent {
-    /// Handles [`super::Input::Leave`]. A repetition does not shorten the wait, since `holdfast-renew` repeats its reloads.
+    /// Handles [`super::Input::Leave`]. Repeats are ignored, since `holdfast-renew` retries its reloads.
     pub(super) fn begin_reload(&mut self, now: i64) {
         if self.reload.is_some() {
             return;
@@ -88,7 +88,7 @@ impl Agent {
         self.left = true;
     }
 
-    /// Whether the drone exits for a reload, and so leaves its backends running.
+    /// Returns true if the drone is exiting for a reload and leaves its backends running.
     pub fn has_left(&self) -> bool {
         self.left
     }

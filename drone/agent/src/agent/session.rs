@@ -12,7 +12,7 @@ use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
-/// So long after the start, backends are listed even if their directories are still unread.
+/// How long after startup the backend list waits for directories that are still unread.
 const READ_MS_MAX: i64 = 2_000;
 
 /// This session's progress through the list of backends. A session loses no page, so each is sent once.
@@ -20,20 +20,19 @@ const READ_MS_MAX: i64 = 2_000;
 pub(super) struct Listing {
     /// The last backend that was listed and acknowledged.
     after: Option<String>,
-    /// The page in flight.
     page: Option<Page>,
 }
 
 #[derive(Debug)]
 struct Page {
-    /// Its last backend.
+    /// The last backend on the page.
     until: Option<String>,
     last: bool,
 }
 
 impl Agent {
-    /// The digest of the backends that a list would name now. None while the drone takes no spawns: a resumed session would
-    /// get backends at once, whereas a list follows the notice that it is stopping, and waits for a move to another cluster.
+    /// Returns the digest of the current backend list, with which a session can resume. Returns `None` while
+    /// the drone takes no spawns, since a resumed session would be sent spawns at once.
     pub fn backends_digest(&self) -> Option<BackendsDigest> {
         (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
@@ -49,7 +48,7 @@ impl Agent {
         self.backends.remove(id).inspect(|_| self.digest = self.digest.without(id))
     }
 
-    /// A controller has answered the handshake.
+    /// Begins a session after a controller has answered the handshake.
     pub(super) fn connected(&mut self, session: u64, handshake: ControllerHandshake, now: i64) {
         if session <= self.newest_session {
             return;
@@ -80,16 +79,16 @@ impl Agent {
         self.outbox.session_lost();
     }
 
-    /// Whether the controller's cluster is the one whose keys the backends hold, or the first one.
+    /// Compares the controller's cluster id with the stored one, and starts a move if they differ.
     fn compare_clusters(&mut self, now: i64) {
         if self.cluster.keeping.is_some() {
-            // Compared again once that is durable.
+            // The ids are compared again once the pending write is durable.
             return;
         }
         match (self.cluster.session.clone(), &self.cluster.known) {
             (Some(id), Some(known)) if id != *known => {
                 warn!("this is cluster {id}, not {known}: ending the old cluster's backends first");
-                // By then its keys have expired, whatever is left of its backends.
+                // Wait at most until the old cluster's keys have expired, even if backends remain.
                 let own = self.backends.iter().filter_map(|(_, backend)| backend.lease);
                 let longest =
                     self.lease.and_then(|formed| own.chain([formed]).max_by_key(|lease| lease.expiry_ms));
@@ -97,12 +96,12 @@ impl Agent {
                 let expired_at = now.saturating_add_unsigned(expiry_ms).saturating_add_unsigned(kill_ms);
                 let until = self.cluster.moving_to.take().map_or(expired_at, |(_, until)| until);
                 self.cluster.moving_to = Some((id, until));
-                // The new cluster does not know these backends, and their ends concern no one there.
+                // Kill the old cluster's backends, which the new cluster does not know.
                 self.end_all(TerminationKind::Hard, TerminationReason::Lost, now, now);
                 self.move_on(now);
             }
             (Some(id), None) => self.keep_cluster_id(id),
-            // The known cluster again: a move that was begun is called off; what it has ended stays ended.
+            // Back at the known cluster: cancel any move. Terminations that it began continue.
             (Some(_), Some(_)) => self.cluster.moving_to = None,
             (None, _) => {}
         }
@@ -123,8 +122,7 @@ impl Agent {
         }
     }
 
-    /// Completes a move to another cluster when nothing of the old one is left, or its keys have expired. What is left then
-    /// is still being ended.
+    /// Completes a move to another cluster once the old backends are gone or their keys have expired.
     pub(super) fn move_on(&mut self, now: i64) {
         let left = self.alive;
         let Some((id, _)) = self.cluster.moving_to.take_if(|(_, until)| left == 0 || now >= *until) else {
@@ -143,7 +141,7 @@ impl Agent {
         self.keep_cluster_id(id);
     }
 
-    /// A backend that is over does not matter any more.
+    /// Drops a backend that is over, and removes its journal.
     fn forget(&mut self, id: &str) {
         self.admission.finished(id);
         if self.remove_backend(id).is_some_and(|backend| backend.on_disk) {
@@ -151,8 +149,7 @@ impl Agent {
         }
     }
 
-    /// Whether actions are taken: not while the cluster changes, and not without room for what has to be reported. The
-    /// controllers repeat them.
+    /// Returns false during a cluster change or while the outbox is full. Controllers resend ignored actions.
     pub(super) fn takes_actions(&self) -> bool {
         self.cluster.moving_to.is_none() && self.cluster.keeping.is_none() && !self.outbox.is_full()
     }
@@ -165,7 +162,7 @@ impl Agent {
                 if let Some(event) = self.outbox.acknowledged(event_id)
                     && event.state.status() == BackendStatus::Terminated
                 {
-                    // What it was before does not matter any more.
+                    // The backend's earlier reports are obsolete.
                     self.outbox.forget(&event.backend_id);
                     self.forget(&event.backend_id);
                 }
@@ -181,7 +178,7 @@ impl Agent {
                 self.activity.acknowledged(activity_id, &again, now);
             }
             MessageToDrone::AckBackends {} => self.page_acknowledged(),
-            // There is nothing to decide: the loop handles them.
+            // The event loop and the session handle these messages themselves.
             MessageToDrone::ReadLogs(_)
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::FilesReply(_)
@@ -249,8 +246,8 @@ impl Agent {
         }
     }
 
-    /// Sends the next page of the list, once the one before is acknowledged. It is not sent before it is known what the
-    /// directories hold, unless that takes too long; and to another cluster only once the drone has moved there.
+    /// Sends the next page of the backend list, once the previous one is acknowledged. Waits up to
+    /// [`READ_MS_MAX`] for directories to be read, and for any move to another cluster to complete.
     pub(super) fn list(&mut self, now: i64) {
         let ready = self.unread == 0 || now >= self.started_at.saturating_add(READ_MS_MAX);
         if !ready || self.cluster.moving_to.is_some() || self.cluster.keeping.is_some() {
@@ -283,7 +280,7 @@ impl Agent {
         }
     }
 
-    /// When [`Agent::list`] next has something to do.
+    /// Returns when [`Agent::list`] next has a page to send.
     pub(super) fn listing_wake(&self) -> Option<i64> {
         let is_due = self.listing.as_ref().is_some_and(|listing| listing.page.is_none())
             && self.cluster.moving_to.is_none()

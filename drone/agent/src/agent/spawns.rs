@@ -1,4 +1,4 @@
-//! Spawns: which are taken, and how one becomes durable before anything of it is said or started.
+//! Admits spawns, and makes each one durable before it is reported or started.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Backend, CreateFailure, Effect, End, Phase, RETRY_MS, Spawn};
 use crate::admission::{BACKENDS_MAX, Verdict};
@@ -11,15 +11,15 @@ use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use std::net::SocketAddr;
 use tracing::{debug, info, warn};
 
-/// Most backends that may be running or have an unacknowledged end. Further spawns wait.
+/// Limit on backends that may be running or have an unacknowledged end. Further spawns are deferred.
 pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
-/// Time from the first failure to make a spawn durable to the last attempt, in milliseconds. It allows one more attempt: a request
-/// may be waiting, and another drone can serve it once the failure is reported.
+/// How long a failed write of a spawn's record is retried. It allows only one more attempt: a request may be
+/// waiting, and another drone can serve it once the failure is reported.
 const CREATE_MS_MAX: i64 = RETRY_MS;
 /// The message of a backend that was terminated before its spawn was accepted.
 const ENDED_FIRST: &str = "its end was asked for before it came";
 
-/// What a controller asks to start.
+/// The contents of a controller's spawn action.
 pub(super) struct Request {
     pub(super) executable: serde_json::Value,
     pub(super) key: AcquiredKey,
@@ -36,7 +36,7 @@ impl Agent {
         }
         if let Some(backend) = self.backends.get_mut(id) {
             match backend.phase {
-                // Acknowledged once it is durable.
+                // Acknowledge the duplicate once the record is durable.
                 Phase::Preparing { .. } => {
                     if backend.spawn_acks.len() < ACTIONS_PER_BACKEND_MAX
                         && !backend.spawn_acks.contains(&action_id)
@@ -44,7 +44,7 @@ impl Agent {
                         backend.spawn_acks.push(action_id);
                     }
                 }
-                // Whether it is of this spawn is not known, or never will be.
+                // Do not acknowledge: it is unknown whether this backend came from this spawn.
                 Phase::Unread | Phase::Unreported => {}
                 // The report acknowledges the spawn. A lone acknowledgement would leave the key to expire.
                 Phase::Over => {}
@@ -54,7 +54,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Only this process would remember what it said of it. The next one gets it, or its key expires.
+            // Ignore the spawn: the next drone would not remember a refusal. It is resent or expires.
             debug!(backend = id, "not taken: this drone is stopping");
             return;
         }
@@ -89,7 +89,7 @@ impl Agent {
             }
             Verdict::TooLate => {
                 let reason = TerminationReason::KeyExpired;
-                // A repetition may have later deadlines, and must not be in time.
+                // Remember the refusal, since a duplicate may have later deadlines and must not start.
                 if !self.admission.end_first(id, reason, lease, now) {
                     return;
                 }
@@ -106,7 +106,7 @@ impl Agent {
         };
         let (checked, options) = match parsed {
             Ok(parsed) => parsed,
-            // A report would free the key of a backend that may still run.
+            // Do not report a failure, which would free the key of a backend that may still be running.
             Err(_) if self.guarded_at_start.contains(id) => {
                 warn!(
                     backend = id,
@@ -143,8 +143,8 @@ impl Agent {
         self.effects.push(Effect::Create(spawn));
     }
 
-    /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be sent again. The
-    /// caller knows that no state of the backend was recorded. That rules out one that ran and whose directory was removed.
+    /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be
+    /// resent. The caller knows that it never reported a state, so it cannot have run and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -153,19 +153,18 @@ impl Agent {
         if has_trace || self.backends.len() >= KNOWN_MAX {
             return;
         }
-        // The spawn may still arrive, and must then be refused.
+        // Remember the termination, so that the spawn is refused if it still arrives.
         if self.admission.end_first(id, reason, self.longest_lease(), now) {
             info!(backend = id, "not started: {ENDED_FIRST}");
             self.refuse(id, token, (reason, ENDED_FIRST), false, now);
         }
     }
 
-    /// Reports a spawn that was not started, which frees its key. So it must never be started later: this process
-    /// remembers its id until its soft deadline has passed. A later process gets the spawn only if no controller has
-    /// applied the report, since an applied report ends the backend and deletes the spawn, and a report counts only in the
-    /// session in which it was sent. The report also acknowledges the spawn.
+    /// Reports a spawn as not started, which acknowledges it and frees its key. This process remembers the id
+    /// until the soft deadline, so that it never starts. A later process gets the spawn only if no controller
+    /// applied the report: applying it deletes the spawn, and a report counts only in its session.
     ///
-    /// `on_disk`: something of it may be on the disk.
+    /// `on_disk` is true if the backend may have a directory.
     fn refuse(
         &mut self,
         id: &str,
@@ -190,7 +189,7 @@ impl Agent {
         self.outbox.push(id, state, now, Some(token));
     }
 
-    /// An attempt to make a backend durable is over.
+    /// Handles the result of creating a backend's record: starts the backend, retries or gives up.
     pub(super) fn created(&mut self, id: &str, result: Result<SocketAddr, CreateFailure>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let Phase::Preparing { spawn, give_up_at } = &mut backend.phase else { return };

@@ -1,4 +1,4 @@
-//! Compares the copy of a key without a backend with its record, and saves it if it is the key's files.
+//! Reconciles the working copy of a key without a backend with its record, and saves it if it is current.
 
 use super::backlog::Backlog;
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
@@ -14,8 +14,7 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// The next step. The working copy is vacant from `Compare` on, and whenever a save without a controller is
-/// planned.
+/// The next step of a close. The copy is vacant from `Compare` on, and whenever an offline save is planned.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -35,14 +34,14 @@ enum ClosePhase {
     Upload(Box<Logged>),
     Commit(Box<Logged>),
     ReportProbed(Box<Logged>, Failure),
-    /// Fails after a report. That may fail too, since the next attempt repeats it.
+    /// Fail with this error after reporting it. If the report fails, the next attempt retries it.
     Fail(Failure),
     Finish,
 }
 
-/// One attempt to leave the working copy and the record closed.
+/// One attempt to close a working copy and its record.
 pub struct WorkingCopyClose {
-    /// False during the pause after a failed upload.
+    /// False during the backoff after a failed upload.
     is_due: bool,
     /// The epoch and the record that the attempt has read.
     compared: Option<(u64, FilesRecord)>,
@@ -64,7 +63,7 @@ impl WorkingCopyClose {
         match (std::mem::take(&mut self.phase), outcome) {
             (Refresh, Ok(_)) => self.emit(vec![FilesEffect::Refresh], Read),
             (Read, Ok(_)) => self.read(copy, now),
-            // The controllers may be gone permanently, so the files go to the store all the same.
+            // Upload even without a controller, since the controllers may be gone permanently.
             (FindBackend(Some(plan)), Err(failure @ Failure::NoReply(_))) => {
                 self.emit(upload(copy, plan.clone())?, KeepUpload(plan, failure))
             }
@@ -138,7 +137,7 @@ impl WorkingCopyClose {
                 copy.vacate().final_save = FinalSave::Due;
                 Err(failure)
             }
-            // A store that is nearly full still takes another drone's probe.
+            // If the probe works, report only `Pending`: a nearly full store passes any drone's probe.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -161,7 +160,7 @@ impl WorkingCopyClose {
     fn read(&mut self, copy: &mut WorkingCopy, now: Instant) -> NextEffects<()> {
         let mut effects = Vec::new();
         if copy.vacancy().is_some() {
-            // The machine may be shutting down while no controller replies.
+            // Request a sync first, since the machine may be shutting down while no controller replies.
             copy.await_sync(now);
             effects.push(FilesEffect::RequestSync);
         }
@@ -185,14 +184,14 @@ impl WorkingCopyClose {
         self.emit(copy.find_backend(), ClosePhase::Vacate(logged))
     }
 
-    /// The working copy is the key's files, and is saved under a current record.
+    /// Saves a working copy that holds the key's latest files, reopening its record if that is not current.
     fn close_home(&mut self, copy: &WorkingCopy, review: Review) -> NextEffects<()> {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
         if !logged.is_current() {
             return self.emit(effects, ClosePhase::Reopen(review));
         }
-        // The reply to an earlier `Reopen` may have been lost.
+        // Bring the note to the current epoch, in case the reply to an earlier `Reopen` was lost.
         if copy.opened().is_some_and(|opened| opened.epoch != logged.log.epoch) {
             let update = copy.note_update(review.head_id(), Some(logged.record.generation));
             effects.push(FilesEffect::WriteNote(update));
@@ -200,7 +199,7 @@ impl WorkingCopyClose {
         self.emit(effects, ClosePhase::PlanSave(review.logged))
     }
 
-    /// The working copy equals the head, or there is none.
+    /// Closes without a new save, since the working copy equals the head or does not exist.
     fn close_unused(&mut self, copy: &WorkingCopy, review: Review, has_copy: bool) -> NextEffects<()> {
         let logged = &review.logged;
         let record = &logged.record;
@@ -236,7 +235,7 @@ impl WorkingCopyClose {
         }
         let mut effects = Vec::new();
         if record.has_save_problem(Failing) && !copy.has_disk_failed {
-            // The store is back for everyone at once, and the upload may take longer than a claim waits.
+            // Report the store's recovery first, since the upload may outlast another drone's claim.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
             effects.extend(logged.report(Pending, "the store has failed, and the save is being repeated"));
         }

@@ -5,13 +5,12 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Of each template, so many of the most recently used versions are kept for wakes and rollbacks.
+/// The number of each template's most recently used versions that are kept for wakes and rollbacks.
 const RECENT_VERSIONS: usize = 3;
 const RECENT_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
-/// Any version is kept this long, so that a prefetch lasts until its deploy reaches this drone.
+/// Minimum retention of any version, so that a prefetch lasts until its deploy reaches this drone.
 const KEPT_MIN: Duration = Duration::from_secs(600);
 
-/// Identifies a [`Code`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CodeVersion {
     pub template: String,
@@ -24,18 +23,18 @@ impl CodeVersion {
     }
 }
 
-/// Which unused versions are kept.
+/// The retention policy for unused versions.
 #[derive(Debug)]
 pub enum CodeRetention {
     Usual,
-    /// Only those that were used in the last minutes.
+    /// Keep only the versions that were used within [`KEPT_MIN`].
     DiskIsShort,
-    /// None of this template, whose code was deleted from the store.
+    /// Keep no version of this template, whose code was deleted from the store.
     Deleted(String),
 }
 
 impl CodeRetention {
-    /// Takes each version with its last use. One that was used after `now` never expires.
+    /// Returns the expired `versions`, each given with its last use. A use after `now` never expires.
     pub fn expired(&self, mut versions: Vec<(CodeVersion, Instant)>, now: Instant) -> Vec<CodeVersion> {
         versions.sort_by_key(|(version, used_at)| Reverse((*used_at, version.save)));
         let mut ranks: HashMap<String, usize> = HashMap::new();

@@ -1,4 +1,4 @@
-//! What the operations ask for, and what they are told.
+//! The effects that operations on files request, and the events that they get back.
 
 use super::failure::{Failure, Result};
 use super::note::{NoteUpdate, WorkingCopyMeta};
@@ -12,62 +12,62 @@ use std::time::Duration;
 /// The effects to carry out next, or the result of the operation.
 pub type NextEffects<T> = Result<ControlFlow<T, Vec<FilesEffect>>>;
 
-/// Each yields [`FilesEvent::Done`], unless its comment names another event.
+/// An IO action of an operation. Each yields [`FilesEvent::Done`] unless its comment names another event.
 #[derive(Debug)]
 pub enum FilesEffect {
     Pause(Duration),
     /// Reads the record, and yields `Logged`.
     Read,
-    /// The same, but it soon gives up on a controller that does not reply.
+    /// Like `Read`, with a short timeout.
     ReadBriefly,
-    /// The same in order to write to the key's files, which needs a store that this cluster owns.
+    /// Like `Read`, before a write to the key's files. Fails unless this cluster owns the store.
     ReadOwned,
-    /// Proposes a change in an epoch, and yields `Logged` whatever the verdict is.
+    /// Proposes a change in the given epoch, and yields `Logged` regardless of the verdict.
     Propose(u64, FilesChange),
-    /// The same, but any other verdict than `Done` fails with [`Failure::Changed`].
+    /// Like `Propose`, but any verdict other than `Done` fails with [`Failure::Changed`].
     Apply(u64, FilesChange),
-    /// Applies the commit of a backend's changes, and counts the save.
+    /// Like `Apply`, for the commit of a backend's changes. Also counts the save in the metrics.
     Commit(u64, FilesChange),
     /// Reads the note again, since the operator may have deleted or replaced the working copy.
     Refresh,
     WriteNote(NoteUpdate),
-    /// Has the file system synced soon.
+    /// Schedules a sync of the file system.
     RequestSync,
-    /// Yields an `Answer`: whether this backend still has a watch or a guard.
+    /// Yields an `Answer`: whether this backend is still supervised or has a guard.
     FindBackend(String),
-    /// Finds out whether a write of the last backend may still be in flight, unless that is known.
+    /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts a start on unsaved files as a setback. During an upload there is no final save to cancel yet.
+    /// Counts a start on unsaved files as a setback, unless an upload is still running.
     CountSetback,
     /// Forgets the backlog with its upload, and deletes the working copy or sets it aside.
     GiveUp {
         is_unsaved: bool,
     },
-    /// Checks the store's owner, and yields the key's largest `Save`.
+    /// Checks the store's owner, and yields the key's `Save` with the largest id.
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Yields an `Answer`: whether the working copy differs from `head` and has an entry that is older than there.
-    /// The store is asked only if `is_note_behind`, or if an entry was backdated after the note was written.
+    /// Yields an `Answer`: whether the working copy differs from `head` and has an older entry. Reads the
+    /// store only if `is_note_behind`, or if an entry was backdated after the note was written.
     CheckRollback {
         head: SaveId,
         is_note_behind: bool,
     },
-    /// Gives the key a working copy of this head with this note, and tells the log if the head is damaged.
+    /// Downloads the given head as the key's working copy, with this note. Reports a damaged head to the log.
     Download(Tenant, Option<Save>, Box<WorkingCopyMeta>),
-    /// Shows that this drone can write to the store.
+    /// Checks that this drone can write to the store.
     Probe,
-    /// Fails unless the store works, or works again.
+    /// Rechecks a failing store, and fails unless it is usable.
     Heal(Tenant),
     /// Fails if the store is known to have another owner.
     FailIfDisowned,
-    /// Copies this parent to a save of the kind `Resume`, and yields that `Save`.
+    /// Copies the given parent to a save of kind `Resume`, and yields that `Save`.
     UploadMarker(Generation, Option<SaveId>),
     /// Uploads the whole working copy as a save of kind `End`. Yields that `Save`, or none if it is skipped.
     UploadFinal(SavePlan),
 }
 
-/// What an effect yields.
+/// The result of a [`FilesEffect`].
 #[derive(Debug)]
 pub enum FilesEvent {
     Done,
@@ -109,33 +109,33 @@ impl Tenant {
     }
 }
 
-/// A save that is to be uploaded.
+/// The parameters of a save that is about to be uploaded.
 #[derive(Debug, Clone)]
 pub struct SavePlan {
     pub tenant: Tenant,
     pub generation: Generation,
     pub parent: Option<SaveId>,
-    /// Whether it may refer to the blocks of its parent.
+    /// Whether the save may reuse its parent's blocks.
     pub reuses: bool,
-    /// The child of a save of format 2 has that format anyway.
+    /// The format to write. A child of a save of format 2 always has format 2.
     pub format: SaveFormat,
-    /// A final save is not written if the working copy equals the parent.
+    /// Whether to skip a final save if the working copy equals the parent.
     pub may_skip: bool,
 }
 
-/// What the log says of one key.
+/// One key's record, as read from the Raft log.
 #[derive(Debug)]
 pub struct Logged {
-    /// Without its keys.
+    /// The controller's reply, without its keys.
     pub log: FilesReply,
     pub record: FilesRecord,
     pub held_by: Option<u64>,
-    /// The files are in another store than this drone's.
+    /// The key's files are in a different store than this drone's.
     pub is_foreign: bool,
 }
 
 impl Logged {
-    /// `store` is this drone's store URL. A key whose files were deleted in another store has no record here.
+    /// Extracts the key's record, which is empty if its files were deleted in a store other than `store`.
     pub fn of(mut log: FilesReply, store: &str) -> Result<Self> {
         let KeyFiles { mut record, held_by, .. } = log.keys.pop().ok_or(Failure::Changed)?;
         let is_foreign = |record: &FilesRecord| !record.store.is_empty() && record.store != store;
@@ -153,14 +153,14 @@ impl Logged {
         FilesEffect::Apply(self.log.epoch, change)
     }
 
-    /// Tells the log why the home has not saved its changes, unless it knows.
+    /// Returns the effect that reports a save problem, unless the record already has one of this kind.
     pub(super) fn report(&self, kind: SaveProblemKind, why: impl ToString) -> Vec<FilesEffect> {
         let save_problem =
             FilesChange::SaveProblem { generation: self.record.generation, kind, message: why.to_string() };
         if self.record.has_save_problem(kind) { vec![] } else { vec![self.apply(save_problem)] }
     }
 
-    /// A save on top of the record's head.
+    /// Plans a save on top of the record's head.
     pub(super) fn plan(&self) -> SavePlan {
         let FilesRecord { generation, is_damaged, format, .. } = self.record;
         let tenant = Tenant { epoch: generation.epoch, ..Tenant::of(&self.log) };
@@ -174,7 +174,7 @@ impl Logged {
         }
     }
 
-    /// The store is asked for the save to build on only if the record is not current.
+    /// Returns the effect that finds the head in the store, if the record is not current.
     pub(super) fn find_head(&self) -> Vec<FilesEffect> {
         if self.is_current() { vec![] } else { vec![FilesEffect::FindLargest(Tenant::of(&self.log))] }
     }

@@ -1,30 +1,30 @@
-//! Why an operation on a key's files has failed, and when it is repeated.
+//! The errors of operations on a key's files, and their retry policy.
 
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_socket::FilesFailure;
 use holdfast_types::files::FilesError;
 use std::time::{Duration, Instant};
 
-/// How often an operation decides again because the record has changed under it.
+/// Maximum number of retries after a concurrent change of the record.
 const CHANGES_MAX: u32 = 8;
-/// Pauses while a controller does not reply, or tells the drone to wait.
+/// Backoff while a controller does not reply or tells the drone to wait.
 const PAUSES: Backoff = Backoff::from_ms(125, 500);
 
 pub type Result<T> = std::result::Result<T, Failure>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// A change may or may not have been applied.
+    /// No controller replied, so a proposed change may or may not have been applied.
     #[error("no controller has replied: {0}")]
     NoReply(String),
     #[error("the record of the files keeps changing; try again")]
     Changed,
-    /// Only a new start can mend that.
+    /// The running backend's files cannot be saved until the key is restarted.
     #[error(
         "its files cannot be saved any more, since their store was taken over or the key has gone on without it"
     )]
     Outdated,
-    /// Something else has to happen first, and nothing is at fault.
+    /// The operation must wait for something else, and nothing is at fault.
     #[error("{0}")]
     NotYet(&'static str),
     #[error(transparent)]
@@ -38,12 +38,12 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Whether it lies with the store, the disk or the files, and not with the controllers.
+    /// Returns true if the cause is the store, the disk or the files, and not the controllers.
     pub fn is_save_problem(&self) -> bool {
         matches!(self, Self::Files(_) | Self::Disk(_) | Self::Other(_))
     }
 
-    /// Whether the store lacks a part of a save that was asked for.
+    /// Returns true if a requested save is missing or damaged in the store.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Files(FilesError::Damaged(_) | FilesError::NoSuchSave(_)))
     }
@@ -58,7 +58,7 @@ impl Failure {
     }
 }
 
-/// Retries an operation. The timeout counts from the first pause, because a download may precede that.
+/// An operation's retry state. The timeout counts from the first pause, since a download may precede it.
 pub struct Retry {
     timeout: Duration,
     changes: u32,

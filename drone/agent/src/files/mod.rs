@@ -23,8 +23,7 @@
 //! Invariants:
 //!
 //! 1. A program starts only after the log has opened the record for its token, and the note durably says so.
-//! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no
-//!    such save reads the working copy.
+//! 2. A save closes the record only after its backend is gone, and no backend starts during such a save.
 //! 3. An open working copy is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
 //! 5. After a reboot a working copy is used only if it is unchanged since its last sync, or equals the head.

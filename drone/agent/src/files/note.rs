@@ -1,11 +1,11 @@
-//! The note beside a working copy, as it is stored, and how it changes.
+//! The note: the metadata file that is stored beside a working copy.
 
 use super::room::KeyLimits;
 use holdfast_types::files::{Generation, Note, SaveId};
 use serde::{Deserialize, Serialize};
 use std::time::Instant;
 
-/// Notes without a version may say that an open copy is synced although its backend has written to it since.
+/// The note's format version. In notes without one, `is_synced` is unreliable for an open copy.
 const NOTE_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -14,13 +14,13 @@ pub struct WorkingCopyMeta {
     pub facts: Note,
     /// The backend that had the working copy last, or for which it was prepared.
     pub backend: String,
-    /// How often that backend is saved, for a drone that adopts it.
+    /// The backend's save interval, stored for a drone that adopts it.
     #[serde(default)]
     pub every_seconds: u32,
-    /// Patterns of `exclude` are stored beside the note.
+    /// True if `exclude` patterns are stored beside the note.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes: bool,
-    /// That backend's limits, for a drone that adopts it.
+    /// The backend's size limits, stored for a drone that adopts it.
     #[serde(default, skip_serializing_if = "KeyLimits::is_unlimited")]
     pub limits: KeyLimits,
     #[serde(default)]
@@ -30,7 +30,7 @@ pub struct WorkingCopyMeta {
     pub unsynced_since: Option<Instant>,
 }
 
-/// What the note says of the backend that gets the working copy.
+/// The note's fields that describe the backend that gets the working copy.
 #[derive(Debug, Clone)]
 pub struct Borrower {
     pub backend: String,
@@ -39,7 +39,7 @@ pub struct Borrower {
     pub limits: KeyLimits,
 }
 
-/// A change of a usable copy's note. It is not a whole note, because a sync may be noted at the same time.
+/// A partial update of a usable copy's note, which leaves a concurrently recorded sync intact.
 #[derive(Debug, Clone)]
 pub struct NoteUpdate {
     pub(super) base: Option<SaveId>,
@@ -47,7 +47,7 @@ pub struct NoteUpdate {
     pub(super) boot_id: String,
     /// The backend that is about to get the working copy.
     pub(super) lent_to: Option<Borrower>,
-    /// The working copy has come through a reboot, and equals its base.
+    /// The working copy was verified to equal its base after a reboot.
     pub is_verified: bool,
 }
 
@@ -65,7 +65,7 @@ impl WorkingCopyMeta {
         }
     }
 
-    /// Converts a note that an earlier version has written.
+    /// Upgrades a note from an older format version.
     pub fn upgraded(mut self) -> Self {
         self.facts.is_synced &= self.version >= NOTE_VERSION || !self.is_open();
         Self { version: NOTE_VERSION, ..self }
@@ -79,7 +79,7 @@ impl WorkingCopyMeta {
         let NoteUpdate { base, opened, boot_id, lent_to, is_verified } = update;
         self.facts = Note { base, opened, boot_id, ..self.facts.clone() };
         self.facts.is_synced |= is_verified;
-        // A backend ends all trust in earlier syncs.
+        // A new backend will write, which invalidates earlier syncs.
         if let Some(Borrower { backend, every_seconds, excludes, limits }) = lent_to {
             self.backend = backend;
             self.every_seconds = every_seconds;
@@ -90,7 +90,7 @@ impl WorkingCopyMeta {
         }
     }
 
-    /// Records a successful sync of the file system. Returns whether the note has changed.
+    /// Records a successful file system sync that started at `began`. Returns true if the note has changed.
     pub fn cover_by_sync(&mut self, began: Instant) -> bool {
         let is_covered = self.unsynced_since.take_if(|since| *since < began).is_some();
         self.facts.is_synced |= is_covered;

@@ -1,11 +1,10 @@
 //! Decides whether a working copy is usable, before a start or a close: `compare`, `verify`, then `judge`.
 //!
-//! A file system may keep any part of what was not synced, such as the deletion of an old file without the
-//! content of its replacement. So after a power loss a working copy is usable only if it is unchanged since
-//! its last sync, or equals the head.
+//! A power loss can keep any subset of unsynced writes, such as a deletion without the replacement file.
+//! Afterwards a working copy is usable only if it is unchanged since its last sync, or equals the head.
 //!
-//! A backup or a snapshot can put back an earlier state of a working copy, or of a part of it. So a working copy
-//! is checked against the head, unless it is open and this process has made its saves.
+//! A backup or snapshot can roll back all or part of a working copy. A copy is therefore checked against the
+//! head, unless it is open and this process has made its saves.
 
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
@@ -13,7 +12,7 @@ use super::note::NoteUpdate;
 use super::working_copy::WorkingCopy;
 use holdfast_types::files::{FilesChange, Save, SaveId, SaveKind, SaveProblemKind, WorkingCopyVerdict};
 
-/// What a working copy is judged by.
+/// The record and head against which a working copy is judged.
 pub(super) struct Review {
     pub(super) logged: Box<Logged>,
     /// The save to build on.
@@ -22,7 +21,7 @@ pub(super) struct Review {
 }
 
 impl Review {
-    /// `found` is the event of [`Logged::find_head`].
+    /// Begins a review. `found` is the result of [`Logged::find_head`].
     pub(super) fn new(logged: Box<Logged>, found: FilesEvent) -> Self {
         Self { head: logged.record.head_by(logged.log.epoch, found.save()), logged, is_rolled_back: false }
     }
@@ -31,7 +30,7 @@ impl Review {
         self.head.map(|head| head.id)
     }
 
-    /// The head, unless that says that the files were deleted.
+    /// Returns the head's id, or `None` if the head is a deletion.
     pub(super) fn content(&self) -> Option<SaveId> {
         self.head.filter(|head| head.kind != SaveKind::Delete).map(|head| head.id)
     }
@@ -40,7 +39,7 @@ impl Review {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
-    /// The head, if it shows that the record was closed after a backup was made.
+    /// Returns the head if it shows that the record, restored from a backup, was closed later.
     pub(super) fn outdating_head(&self) -> Option<Save> {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }
@@ -63,8 +62,7 @@ impl Review {
         if is_usable && !is_watched { vec![check] } else { vec![] }
     }
 
-    /// Takes the answer to [`Self::compare`]. A working copy that equals the head after a power loss is marked
-    /// as whole, and its key goes on without a loss.
+    /// Handles the answer to [`Self::compare`]. Marks a copy intact if it equals the head after a reboot.
     pub(super) fn verify(&mut self, copy: &mut WorkingCopy, answer: bool) -> Vec<FilesEffect> {
         let mut effects = Vec::new();
         if !self.may_be_torn(copy) {
@@ -74,7 +72,7 @@ impl Review {
                 copy.may_be_open = true;
                 effects = self.report_reboot(copy);
             }
-            // A record from before a take-over may not know this drone, which then has still to reopen it.
+            // Keep the note open after a take-over, since this drone may still have to reopen the record.
             let opened = if self.logged.is_current() { None } else { copy.opened() };
             let update = copy.note_update(self.head_id(), opened);
             effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
@@ -82,7 +80,7 @@ impl Review {
         effects
     }
 
-    /// Tells the log if the home's usable working copy has come through a reboot while it was open.
+    /// Returns the effect that reports a reboot, if the home's usable working copy was open during it.
     pub(super) fn report_reboot(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         let record = &self.logged.record;
         let has_rebooted = copy.open_note().is_some_and(|note| note.facts.boot_id != copy.boot.id);
@@ -91,7 +89,7 @@ impl Review {
         if is_news { vec![self.logged.apply(rebooted)] } else { vec![] }
     }
 
-    /// Returns `None` without a working copy.
+    /// Returns the verdict on the working copy, or `None` if there is no copy.
     pub(super) fn copy_verdict(&self, copy: &WorkingCopy) -> Option<WorkingCopyVerdict> {
         let note = copy.note.as_ref()?;
         let Logged { log, record, is_foreign, .. } = &*self.logged;
@@ -103,16 +101,16 @@ impl Review {
         })
     }
 
-    /// Moves away a working copy that cannot be used, and tells the log if the record's files are not here.
-    /// That comes before any download, which could otherwise pass for those files. Once the effects have
-    /// succeeded, the result is the verdict on the working copy that is left.
+    /// Removes an unusable working copy, and reports if the record's files are missing here. This must
+    /// precede any download, which could be mistaken for those files. Returns the verdict on the copy that
+    /// remains after the effects.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // After a take-over only this drone knows that it is the key's home, and can report the loss.
+            // After a take-over only this drone knows that it is home, so reopen to report the loss.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -128,7 +126,7 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // The backup is from before this drone closed the record without a save.
+            // Close the record again: it was restored from before this drone closed it without a save.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

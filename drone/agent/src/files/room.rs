@@ -5,31 +5,31 @@
 //!                       reserve                     3/4 of the reserve
 //! ```
 //!
-//! Measuring a directory is slow, and reading the disk's free space is not. A key cannot have grown by more
-//! than the disk has lost, so it is measured only once the disk has lost as much as the key had left.
+//! Measuring a directory is slow, but reading the disk's free space is fast. A key cannot have grown by more
+//! than free space has shrunk, so it is measured only once that could have used up its allowance.
 
 use holdfast_types::files::Usage;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// The reserve is a tenth of the disk, up to this.
+/// Upper bound of the reserve, which is a tenth of the disk.
 const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
-/// The same with a fifth, for a disk that a controller's replica may share. Keys yield before it is full.
+/// Upper bound of the reserve, a fifth, on a disk that a controller's replica may share.
 const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
-/// So much room takes any save, and is not announced.
+/// Free space above this fits any save, and is not announced.
 const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
 /// How long a key that starts over a limit may use twice the limit: `VACUUM` and `git gc` need the room.
 const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
-/// Beyond that, and afterwards, it may only grow by this much.
+/// How much an oversized key may grow beyond its smallest size so far, apart from the cleanup allowance.
 const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
-/// After a measurement, a key is left alone for so many times as long as that took.
+/// The cooldown after a measurement, as a multiple of its duration.
 const COOLDOWN_FACTOR: u32 = 4;
-/// A key with limits is also measured by time, since deletions elsewhere can hide its growth.
+/// Keys with limits are also measured periodically, since deletions elsewhere can hide their growth.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_FACTOR: u32 = 1_000;
 const AMOUNTS: [fn(Usage) -> u64; 2] = [|usage| usage.bytes, |usage| usage.files];
 
-/// One reading of the disk.
+/// One reading of the disk's free space.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpace {
     pub free: Usage,
@@ -37,7 +37,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// A file system that has no fixed number of inodes reports 0 of them.
+    /// Computes the reserve. A file system that reports 0 inodes has no inode limit.
     pub fn new(size: Usage, mut free: Usage, may_be_shared: bool) -> Self {
         let (divisor, most) = if may_be_shared { (5, SHARED_RESERVE_MAX) } else { (10, RESERVE_MAX) };
         if size.files == 0 {
@@ -50,7 +50,7 @@ impl DiskSpace {
         self.reserve.map(|reserve| reserve / 4 * 3)
     }
 
-    /// Whether caches have to go, so that the disk can take so much more.
+    /// Returns true if caches must be evicted before the disk can take `more`.
     pub fn is_short(&self, more: Usage) -> bool {
         self.reserve.plus(more).exceeds(self.free)
     }
@@ -59,27 +59,26 @@ impl DiskSpace {
         self.critical().exceeds(self.free)
     }
 
-    /// For bytes, and for inodes.
+    /// Returns whether bytes, and whether inodes, are critically low.
     fn criticals(&self) -> [bool; 2] {
         AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
     }
 
-    /// The least growth for which a key is stopped.
+    /// Returns the minimum growth for which a key is stopped.
     fn step(&self) -> Usage {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// What downloads may take, if `cached` is evicted for them. They may make the disk critical, so that a
-    /// key that was stopped for that can come back to clean up. Small keys still start on a disk that is
-    /// always nearly full.
+    /// Returns the space available to downloads if `cached` is evicted. They may make the disk critical, so
+    /// that a stopped key can return to clean up. Small keys fit even on a nearly full disk.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
             .zip(self.reserve, |free, reserve| free.saturating_sub(reserve / 4).max(free / 4))
     }
 
-    /// The room to tell the controllers of, with `u64::MAX` for ample room. Each change is a log entry, so it
-    /// is a power of two that does not follow small fluctuations.
+    /// Returns the free space to announce, or `u64::MAX` if it is ample. Each change costs a Raft log entry,
+    /// so the value is a power of two with hysteresis.
     pub fn announced_room(&self, cached: Usage, last: Usage) -> Usage {
         let room = self.free.plus(cached).minus(self.critical());
         let step = |room: Usage| {
@@ -93,27 +92,25 @@ impl DiskSpace {
     }
 }
 
-/// How the disk's free space has changed. In a *round* all running keys are measured, and their growth counts
-/// from a *baseline* round.
+/// Tracks the disk's free space. Each *round* measures all running keys' growth since a *baseline* round.
 ///
-/// A key is stopped for what it has added since the disk became critical. Only if the disk is about to be
-/// full does earlier growth count, and rounds are frequent enough for that to be recent.
+/// A key is stopped for its growth since the disk became critical. Earlier growth counts only if the disk is
+/// about to be full, and rounds are frequent enough for that growth to be recent.
 #[derive(Debug, Default)]
 pub struct DiskTrend {
     free: Usage,
-    /// The sum of all falls.
+    /// The sum of all decreases in free space.
     pub consumed: Usage,
     /// The value of `consumed` at which the next round is due.
     next_round: Usage,
     free_at_baseline: Usage,
-    /// What has been critical ever since the baseline, without much room coming free.
+    /// Whether bytes and inodes have stayed critical since the baseline, without much space being freed.
     criticals: [bool; 2],
 }
 
-/// What a round has found.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RoundResult {
-    /// The position of the key to stop.
+    /// The index of the key to stop.
     pub culprit: Option<usize>,
     pub is_baseline: bool,
 }
@@ -131,7 +128,7 @@ impl DiskTrend {
         }
     }
 
-    /// Returns whether a round is due. It then has to be ended with the same `space`.
+    /// Returns true if a round is due. The caller must then call [`Self::end_round`] with the same `space`.
     pub fn begin_round(&mut self, space: DiskSpace) -> bool {
         let is_first = self.next_round == Usage::default();
         let is_due =
@@ -146,7 +143,7 @@ impl DiskTrend {
         is_due
     }
 
-    /// Takes each key's growth since the baseline. None is stopped unless the keys are most of the cause.
+    /// Picks the key to stop from each key's `growths` since the baseline, if keys caused most of the loss.
     pub fn end_round(&mut self, space: DiskSpace, growths: &[Usage]) -> RoundResult {
         let lost = self.free_at_baseline.minus(space.free);
         let culprit = AMOUNTS.into_iter().zip(self.criticals).find_map(|(amount, was_critical)| {
@@ -165,7 +162,7 @@ impl DiskTrend {
     }
 }
 
-/// A backend's `max_bytes` and `max_files`. It has no names in a note, which must fit one sector.
+/// A backend's `max_bytes` and `max_files`. It is a tuple because a note must fit into one sector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyLimits(pub Option<u64>, pub Option<u64>);
 
@@ -179,26 +176,26 @@ impl KeyLimits {
     }
 }
 
-/// What is known of a running backend's directory.
+/// The measured size and the allowance of a running backend's directory.
 #[derive(Debug)]
 pub struct KeyUsage {
     limits: KeyLimits,
-    /// The limits, or more while an oversized directory is cleaned up. Absent until the first measurement.
+    /// The limits, or more while an oversized directory is cleaned up. `None` until the first measurement.
     allowed: Option<Usage>,
     used: Option<Usage>,
-    /// Until when it may use twice a limit that it began beyond.
+    /// The doubled limit of a directory that started oversized, and when that allowance ends.
     clean_up: Option<(Usage, Instant)>,
-    /// What it used at the disk's baseline, or at its first measurement.
+    /// The directory's size at the disk's baseline, or at its first measurement.
     at_baseline: Option<Usage>,
     /// [`DiskTrend::consumed`] before the last measurement.
     consumed_then: Usage,
-    /// The next measurement is between these two.
+    /// The earliest and the latest time of the next measurement.
     not_before: Instant,
     due: Instant,
 }
 
 impl KeyUsage {
-    /// Unless the directory is known to be within the limits (`is_within`), the first measurement decides.
+    /// Starts tracking. Unless `is_within` the limits, the first measurement sets the allowance.
     pub fn new(limits: KeyLimits, is_within: bool, now: Instant) -> Self {
         Self {
             limits,
@@ -252,7 +249,7 @@ impl KeyUsage {
         Some(format!("its directory has grown to {used} {unit}, and files.{name} is {limit}"))
     }
 
-    /// Since the baseline.
+    /// Returns the directory's growth since the baseline.
     pub fn growth(&self) -> Usage {
         self.used.zip(self.at_baseline).map(|(used, before)| used.minus(before)).unwrap_or_default()
     }

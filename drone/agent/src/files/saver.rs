@@ -3,7 +3,7 @@
 //! Invariants:
 //!
 //! 1. A job succeeds only by a pass that began after it had arrived.
-//! 2. A pass succeeds only if a committed save has all that the working copy had when the pass began.
+//! 2. A pass succeeds only if a committed save contains all writes from before the pass began.
 //! 3. After any failure the next pass commits a save, since a commit without a reply may still move the head.
 
 use super::backlog::Backlog;
@@ -18,14 +18,14 @@ use holdfast_types::planted::{Bug, planted};
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
-/// How soon a backend that started on unsaved files is saved. A crash loop may never reach its interval.
+/// Delay of the first save if a backend started on unsaved files. A crash loop may never reach its interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
-/// The longest cooldown after failed captures, in multiples of the last one. Shorter if a response waits.
+/// Maximum cooldown after failed captures, in multiples of the failed pass's duration. Less if a job waits.
 const COOLDOWN_FACTOR_MAX: u32 = 32;
 const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 
-/// Each yields [`FilesEvent::Done`], unless its comment names another event.
+/// An IO action of a saver. Each yields [`FilesEvent::Done`] unless its comment names another event.
 #[derive(Debug)]
 pub enum SaverEffect {
     Common(FilesEffect),
@@ -39,23 +39,23 @@ pub enum SaverEffect {
     Scan {
         is_exact: bool,
     },
-    /// Has the file system synced soon. That proves nothing, but after a power loss the working copy of a
-    /// quiet backend then equals the head, however long the kernel would have waited to write it back.
+    /// Schedules a file system sync, so that an idle backend's working copy equals the head after a power
+    /// loss, however long the kernel would have delayed writeback. The note is not marked as synced.
     Flush,
-    /// Waits for an upload that an earlier backend has left behind.
+    /// Waits for an upload that an earlier backend left running.
     JoinEarlierUpload,
     /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
     Upload(SavePlan),
-    /// Makes a committed save the note's base, so that an older note shows a rollback. It needs no sync and
-    /// never fails: a base that lags only costs a comparison with the head.
+    /// Makes a committed save the note's base, so that an older note reveals a rollback. Needs no sync and
+    /// never fails, since a stale base only costs a comparison with the head.
     NoteCommit(SaveId),
-    /// Counts a failed save, and makes the next pass write one.
+    /// Counts a failed save, and forces the next pass to write one.
     ForgetCapture,
-    /// Ends the jobs of the pass.
+    /// Answers the jobs that wait for this pass.
     Respond(JobResult),
 }
 
-/// What the next step does.
+/// The next step of a save pass.
 #[derive(Default)]
 enum PassPhase {
     #[default]
@@ -74,32 +74,32 @@ enum PassPhase {
     Stop,
 }
 
-/// The saves of one running backend.
+/// The state machine that saves one running backend's files.
 pub struct Saver {
     key: KeyConfig,
     generation: Generation,
     interval: Duration,
     phase: PassPhase,
-    /// When the present pass began, and whether it has jobs.
+    /// When the current pass began, and whether jobs wait for it.
     began: Instant,
     is_awaited: bool,
-    /// The next pass begins between these two.
+    /// The earliest and the latest start of the next pass.
     not_before: Instant,
     due: Instant,
-    /// Absent after a failure.
+    /// The cached record, which is cleared after a failure.
     logged: Option<Box<Logged>>,
     /// An object of the head cannot be read.
     is_damaged: bool,
     /// A flush was requested after the last change.
     is_flushed: bool,
-    /// What the working copy said before the present upload, which may turn out to write nothing.
+    /// The copy's `may_be_unchanged` before the current upload, restored if that writes nothing.
     was_unchanged: bool,
-    /// Of passes in a row.
+    /// The number of consecutive failed passes.
     failures: u32,
 }
 
 impl Saver {
-    /// Returns `None` unless the working copy is open. `is_saved` says that it equals the head.
+    /// Creates a saver, or returns `None` if the copy is not open. `is_saved` means that it equals the head.
     pub fn new(key: KeyConfig, copy: &WorkingCopy, is_saved: bool, now: Instant) -> Option<Self> {
         let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
         Some(Self {
@@ -119,13 +119,13 @@ impl Saver {
         })
     }
 
-    /// Whether the next step belongs to a pass before its commit, and may thus make the save overdue.
+    /// Returns true while a pass is before its commit, where it can become overdue.
     pub fn is_uploading(&self) -> bool {
         use PassPhase::*;
         matches!(self.phase, Scan | Read | Check | Upload | TakeUpload)
     }
 
-    /// Returns `None` if the backend's files can never be saved while it runs.
+    /// Returns the next effects, or `None` if the backend's files can never be saved while it runs.
     pub fn step(
         &mut self,
         copy: &mut WorkingCopy,
@@ -134,7 +134,7 @@ impl Saver {
     ) -> Option<Vec<SaverEffect>> {
         let (phase, effects) = match (std::mem::take(&mut self.phase), outcome) {
             (PassPhase::Stop, _) => return None,
-            // The next pass reports it if this one cannot.
+            // Ignore a failed report, which the next pass retries.
             (PassPhase::Report(_) | PassPhase::Reported, Err(failure)) => {
                 debug!(namespace = self.key.namespace, key = self.key.name, "not reported: {failure}");
                 (PassPhase::Wait, vec![])
@@ -167,7 +167,7 @@ impl Saver {
             }
             Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_awaited }]),
             Read if !event.is_yes() => {
-                // While the files change, that would cost a sync for each save.
+                // Flush only once the files are idle, since otherwise each save would cost a sync.
                 let flushes = !self.is_awaited && !std::mem::replace(&mut self.is_flushed, true);
                 (Commit(None), if flushes { vec![SaverEffect::Flush] } else { vec![] })
             }
@@ -183,7 +183,7 @@ impl Saver {
                 if !is_ours || copy.has_forgotten(logged.record.head) {
                     return Err(Failure::Outdated);
                 }
-                // An adopted backend's working copy may have been restored while no drone ran.
+                // Check for a rollback: an adopted backend's copy may have been restored while no drone ran.
                 let base = copy.note.as_ref().and_then(|note| note.facts.base);
                 let head = self.logged.insert(logged).record.head_id();
                 let later = head.filter(|_| copy.own_saves.is_none() && base < head);
@@ -191,7 +191,7 @@ impl Saver {
                 (Upload, Vec::from_iter(check.map(SaverEffect::Common)))
             }
             Upload if event.is_yes() => {
-                // The close then sets the working copy aside, whatever the backend writes until its end.
+                // Disown the head, so that the close sets this copy aside whatever the backend still writes.
                 copy.own_saves = Some(Vec::new());
                 return Err(Failure::Outdated);
             }
@@ -220,7 +220,7 @@ impl Saver {
                 (Respond(Ok(())), vec![SaverEffect::NoteCommit(save)])
             }
             Respond(result) => self.respond(copy, result, now),
-            // The key is held, so no other drone could do better.
+            // Report `Pending` rather than `Failing`: the key is held, so no other drone could take over.
             Report(failure) => {
                 let logged = event.logged()?;
                 let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));
@@ -272,7 +272,7 @@ impl Saver {
         }
         debug!(namespace, key, "a save of its running backend has failed: {failure}");
         self.failures = self.failures.saturating_add(1);
-        // The first failure may be due to the backend's end.
+        // Warn only at the second failure, since the first may be caused by the backend's exit.
         if self.failures == 2 {
             warn!(
                 namespace,

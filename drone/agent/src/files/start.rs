@@ -11,20 +11,20 @@ use holdfast_types::files::{
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
 
-/// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
+/// A start's timeout for waiting on other drones, in ttls of its key. The claim to a failing home takes one.
 const TIMEOUT_TTLS: u32 = 3;
-/// A claim takes a minute, and after a take-over drones have the cluster's ttl to list their working copies.
+/// Minimum timeout. A claim takes a minute, and after a take-over drones have one ttl to list their copies.
 const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
-/// What the backend starts on.
+/// The state of the files on which a backend starts.
 #[derive(Debug, Clone, Copy)]
 pub struct Prepared {
     generation: Generation,
     head: Option<SaveId>,
-    /// The key goes on without its home's unsaved files.
+    /// The key resumes without its home drone's unsaved changes.
     pub has_lost_home: bool,
-    /// The time of the files, if a loss or a restore has turned them back.
+    /// The time of the files, if a loss or a restore has rolled them back.
     pub as_of_ms: Option<u64>,
     /// The working copy equals the head, and the record needs no commit.
     pub is_saved: bool,
@@ -32,7 +32,7 @@ pub struct Prepared {
     pub has_stray_writer: bool,
 }
 
-/// What the next step does.
+/// The next step of a start.
 #[derive(Default)]
 enum StartPhase {
     #[default]
@@ -45,7 +45,7 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<WorkingCopyVerdict>>),
-    /// With whether the working copy continues.
+    /// Open the record. The flag is true if the key continues from this drone's unsaved working copy.
     Open(Review, bool),
     CheckVerdict(Review),
     OpenNote(Box<Logged>),
@@ -57,11 +57,11 @@ enum StartPhase {
 }
 
 impl StartPhase {
-    /// Where the start goes on if this phase, or an effect just before it, fails for a reason that may pass.
+    /// Returns the phase to retry from after a transient failure in or just before this phase.
     fn repeated_from(&self) -> Option<Self> {
         match self {
             Self::Vacate => Some(Self::FindBackend),
-            // A copy that was downloaded is equal to the head the next time, unless the head has moved.
+            // A retry reuses a downloaded copy, which equals the head unless the head has moved.
             Self::FindHead | Self::Compare(_) | Self::Verify(_) | Self::Judge(_) => Some(Self::Read),
             Self::Fetch(..) | Self::Open(..) | Self::CheckVerdict(_) => Some(Self::Read),
             Self::NoteMarker(prepared, save) => Some(Self::CommitMarker(*prepared, *save)),
@@ -70,7 +70,7 @@ impl StartPhase {
     }
 }
 
-/// Prepares a working copy for the key's holder. Then call [`WorkingCopy::lend`], and start the program.
+/// Prepares a working copy for the key's holder. The caller then calls [`WorkingCopy::lend`].
 pub struct WorkingCopyStart {
     borrower: Borrower,
     token: u64,
@@ -171,7 +171,7 @@ impl WorkingCopyStart {
         }
     }
 
-    /// Gives the key a copy if it has none, and does what else has to precede the opening of the record.
+    /// Downloads a working copy if the key has none, and does the checks that precede opening the record.
     fn fetch(
         &mut self,
         copy: &WorkingCopy,
@@ -206,7 +206,7 @@ impl WorkingCopyStart {
     fn open_note(&mut self, copy: &mut WorkingCopy, opened: &Logged) -> NextEffects<Prepared> {
         let record = &opened.record;
         let has_stray_writer = copy.vacancy().is_some_and(|it| it.has_stray_writer == Some(true));
-        // Only a commit clears the record's problem.
+        // A record with a problem needs a new save, since only a commit clears the problem.
         let is_saved = !record.is_damaged
             && record.save_problem.is_none()
             && !has_stray_writer
@@ -234,7 +234,7 @@ impl WorkingCopyStart {
 fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> Result<()> {
     let record = &after.record;
     Err(match after.log.verdict {
-        // An earlier attempt that arrives late is `Done` too, and may have named another head.
+        // Check the head too: a delayed earlier attempt also yields `Done`, but may have named another head.
         Verdict::Done if record.generation == generation && record.head == head => return Ok(()),
         Verdict::Done | Verdict::Changed => Failure::Changed,
         Verdict::Wait => NEWER_FILES,

@@ -10,64 +10,64 @@ use std::time::{Duration, Instant};
 
 /// How often a closed working copy is compared with its record.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
-/// After so many saves without a commit, the working copy is judged like an inherited one.
+/// After this many save attempts without a commit, the working copy is judged like an inherited one.
 const OWN_SAVES_MAX: usize = 1_024;
 
-/// Who may write to the working copy. The head of the module has the diagram.
+/// Who may write to the working copy. The parent module has the state diagram.
 enum WorkingCopyState {
-    /// Something of the note's backend may be left.
+    /// The note's backend may still have processes.
     Unverified,
-    /// A backend that this process has started has the working copy.
+    /// A backend that this process has started is using the working copy.
     Lent,
-    /// Nothing is left of the note's backend.
+    /// The note's backend is gone.
     Vacant(Box<Vacancy>),
 }
 
-/// What is true only for as long as no backend gets the working copy.
+/// Facts that hold only until the next backend gets the working copy.
 #[derive(Default)]
 pub(super) struct Vacancy {
-    /// Whether a file was still open for writing after the backend's end. Absent until that is checked.
+    /// Whether a file was still open for writing after the backend's end. `None` until checked.
     pub(super) has_stray_writer: Option<bool>,
     pub(super) final_save: FinalSave,
-    /// The epoch and the record for which a close has found nothing more to do.
+    /// The epoch and the record for which a close found nothing left to do.
     pub(super) settled: Option<(u64, FilesRecord)>,
 }
 
 #[derive(Default)]
 pub(super) enum FinalSave {
-    /// If one is needed, it has still to be uploaded.
+    /// The final save, if one is needed, has not been uploaded yet.
     #[default]
     Due,
-    /// The save is in the store, and perhaps not in the log.
+    /// The save is in the store, but may not be committed.
     Uploaded { save: Save, parent: Option<SaveId>, reuses: bool },
     /// The files exceed this limit. They are not read again until a backend or the operator has acted.
     TooLarge(String),
 }
 
-/// What one process of a drone knows of one key's files.
+/// This drone process's state for one key's files.
 pub struct WorkingCopy {
     pub(super) boot: Boot,
     state: WorkingCopyState,
-    /// As on the disk. Absent without a working copy.
+    /// The note as it is on disk, or `None` without a working copy.
     pub note: Option<WorkingCopyMeta>,
-    /// The key's backends that this process is starting or has started, and that have not ended.
+    /// The number of the key's backends that this process is starting or running.
     pub backends: usize,
     pub backlog: Backlog,
-    /// When the last attempt to close it has ended.
+    /// When the last attempt to close the working copy ended.
     pub compared_at: Option<Instant>,
-    /// The record may be open at this drone, whatever the note says.
+    /// The record may be open at this drone, regardless of the note.
     pub(super) may_be_open: bool,
     last_attempt: Option<SaveId>,
-    /// Of a running backend. The note's base may be older.
+    /// The last committed save of a running backend. The note's base may be older.
     pub(super) last_committed: Option<SaveId>,
-    /// The saves that this process has named since it lent the working copy, or since its last commit. Absent if
-    /// it has done neither, or has found another note since.
+    /// The save ids that this process has allocated since it lent the copy or last committed. `None` if it
+    /// has done neither, or has since found another note.
     pub(super) own_saves: Option<Vec<SaveId>>,
-    /// The last backend has started on a working copy that equalled the head, and no save was uploaded since.
+    /// The last backend started on a working copy that equalled the head, and no save was uploaded since.
     pub(super) may_be_unchanged: bool,
     /// The head as of the last close.
     pub(super) closed_head: Option<Save>,
-    /// The last final save has failed for this machine's sake, and not for the store's.
+    /// The last final save failed because of this machine's disk, not the store.
     pub(super) has_disk_failed: bool,
     /// The store's largest save is damaged after a take-over. The key cannot start until it is replaced.
     pub(super) awaits_operator: bool,
@@ -101,11 +101,11 @@ impl WorkingCopy {
         }
     }
 
-    /// Takes what the disk has now. A note that has not changed keeps waiting for its sync.
+    /// Replaces the cached note with `found` from disk. An unchanged note keeps its pending sync.
     pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
         let notes = self.note.as_ref().zip(found.as_ref());
         if !notes.is_some_and(|(known, found)| known.facts == found.facts && known.backend == found.backend) {
-            // This process has seen the note go back, so no later save counts as its own.
+            // If the note was rolled back, no later save counts as this process's own.
             let has_gone_back = notes.is_some_and(|(known, found)| found.facts.base < known.facts.base);
             self.own_saves = has_gone_back.then(Vec::new);
             self.last_committed.take_if(|_| has_gone_back);
@@ -113,13 +113,13 @@ impl WorkingCopy {
         }
     }
 
-    /// A backend gets the working copy that a start has prepared.
+    /// Hands the prepared working copy to a backend.
     pub fn lend(&mut self) {
         self.state = WorkingCopyState::Lent;
         self.own_saves = Some(Vec::new());
     }
 
-    /// The watch over the backend that had the copy is over. `is_gone` says whether nothing of it is left.
+    /// Takes the copy back when its backend's supervision ends. `is_gone` means that no process is left.
     pub fn take_back(&mut self, is_gone: bool) {
         if is_gone {
             self.vacate();
@@ -128,7 +128,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Has the next close read the files and compare the record again, whatever the last one has found.
+    /// Forces the next close to reread the files and the record, discarding the last close's result.
     pub fn check_again(&mut self) {
         if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.settled = None;
@@ -138,14 +138,14 @@ impl WorkingCopy {
         }
     }
 
-    /// The log lists the record as open or damaged at this drone. Returns whether that calls for a close.
+    /// Handles a record that the log lists as open or damaged here. Returns true if a close is needed.
     pub fn take_listing(&mut self, epoch: u64, record: &FilesRecord) -> bool {
         let is_news = !self.is_settled(epoch, record);
         self.may_be_open |= is_news;
         is_news
     }
 
-    /// That is checked once after each backend's end.
+    /// Returns true if the check for stray writers, done once after each backend's end, is still due.
     pub fn needs_stray_writer_check(&self) -> bool {
         self.open_note().is_some() && self.vacancy().is_some_and(|it| it.has_stray_writer.is_none())
     }
@@ -156,7 +156,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Names a save to sort after its parent and all earlier attempts, which may still reach the store.
+    /// Allocates a save id that sorts after its parent and all earlier attempts, which may be in flight.
     pub fn name_save(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
         let previous =
             [self.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
@@ -168,8 +168,8 @@ impl WorkingCopy {
         *self.last_attempt.insert(id)
     }
 
-    /// Whether `head` is a later save of this working copy that this process does not count as its own. The
-    /// note was then rolled back, or the machine together with its memory.
+    /// Returns true if `head` is a later save of this working copy that this process does not remember
+    /// making. The note, or the whole machine with its memory, must then have been rolled back.
     pub(super) fn has_forgotten(&self, head: Option<Save>) -> bool {
         let (Some(head), Some(own), Some(note)) = (head, &self.own_saves, &self.note) else { return false };
         matches!(head.kind, SaveKind::Running | SaveKind::End)
@@ -182,32 +182,32 @@ impl WorkingCopy {
         self.note.as_ref().filter(|note| note.is_open())
     }
 
-    /// Whether the working copy or the record has still to be closed.
+    /// Returns true if the working copy or its record still has to be closed.
     pub fn is_open(&self) -> bool {
         self.may_be_open || self.open_note().is_some()
     }
 
-    /// Whether there is a working copy, and it needs no save.
+    /// Returns true if a working copy exists and needs no save.
     pub fn is_closed(&self) -> bool {
         self.note.is_some() && !self.is_open()
     }
 
-    /// Whether it is open, and waiting for its final save can help.
+    /// Returns true if the copy is open and not too large to be saved.
     pub fn awaits_save(&self) -> bool {
         self.is_open() && !self.vacancy().is_some_and(|it| matches!(it.final_save, FinalSave::TooLarge(_)))
     }
 
-    /// Whether starts keep setting its saves back, so that the next one has to wait for the final save.
+    /// Returns true if restarts keep interrupting saves, so that the next start must wait for the final save.
     pub fn is_behind(&self) -> bool {
         self.awaits_save() && self.backlog.setbacks >= SETBACKS_MAX
     }
 
-    /// Whether this is only a cache. A closed note is not enough: the log must show a closed record too.
+    /// Returns true if the copy is only a cache, which requires both its note and its record to be closed.
     pub fn may_be_evicted(&self) -> bool {
         self.is_closed() && self.backends == 0 && self.settled().is_some()
     }
 
-    /// About what an eviction would free.
+    /// Estimates the space that evicting the copy would free.
     pub fn evictable(&self) -> Usage {
         match &self.closed_head {
             Some(head) if self.may_be_evicted() => Usage::of_save(head),
@@ -219,14 +219,14 @@ impl WorkingCopy {
         self.compared_at.is_none_or(|at| now - at >= COMPARE_INTERVAL)
     }
 
-    /// Whether this state says nothing that a new one would not.
+    /// Returns true if this state holds no information that a fresh one would lack.
     pub fn may_be_forgotten(&self, now: Instant) -> bool {
         self.note.is_none()
             && !self.is_open()
             && (self.settled().is_none() || self.is_due_for_comparison(now))
     }
 
-    /// Whether a take-over must still wait for this drone to reopen the record of these unsaved files.
+    /// Returns true if a take-over must wait for this drone to reopen the record of these unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
         // Without an open note, a start of the earlier epoch may be about to write one.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
@@ -244,7 +244,7 @@ impl WorkingCopy {
         if let WorkingCopyState::Vacant(vacancy) = &self.state { Some(vacancy) } else { None }
     }
 
-    /// The caller has proof that nothing is left of the note's backend.
+    /// Marks the copy as vacant. The caller must have proof that the note's backend is gone.
     pub(super) fn vacate(&mut self) -> &mut Vacancy {
         match self.state {
             WorkingCopyState::Vacant(ref mut vacancy) => vacancy,
@@ -255,13 +255,13 @@ impl WorkingCopy {
         }
     }
 
-    /// Looks for the note's backend, if that may be running.
+    /// Returns the effect that looks for the note's backend, if that may still be running.
     pub(super) fn find_backend(&self) -> Vec<FilesEffect> {
         let note = if self.vacancy().is_none() { self.open_note() } else { None };
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
     }
 
-    /// Requests a sync of a vacant working copy. For one from an earlier boot, a sync would come too late.
+    /// Requests a sync of a vacant working copy, unless it is from an earlier boot, for which it is too late.
     pub(super) fn await_sync(&mut self, now: Instant) {
         if let Some(note) =
             self.note.as_mut().filter(|it| !it.facts.is_synced && it.facts.boot_id == self.boot.id)

@@ -37,7 +37,7 @@ const FILES_TARGET: &str = "/data";
 const FILES_HOST_NAME: &str = "holdfast";
 /// The mount point of the socket's directory. Mounting only the socket would miss the next drone's rebind.
 const SOCKET_TARGET: &str = "/.holdfast";
-/// The mount point of the start permit: see [`permit`].
+/// The mount point of the permit that lets the container start once: see `permit.rs`.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);

@@ -92,8 +92,7 @@ impl Engine {
 
     /// Connects to the engine, and records whether it is Docker.
     pub(super) async fn identify(&self) -> Result<(), EngineError> {
-        // Use no API version, like a guard: after an upgrade or rollback the engine may refuse a negotiated
-        // one.
+        // Name no API version, since an upgraded or rolled-back engine may refuse a negotiated one.
         let client = Docker::connect_with_host(&format!("unix://{}", self.socket.display()))?;
         let client = client.with_timeout(ENGINE_MAX);
         let other = other_engine(&client.version().await?);

@@ -182,8 +182,7 @@ impl DockerRuntime {
         Ok(runtime)
     }
 
-    /// Connects to the engine without a timeout, then periodically rechecks it and sweeps unguarded
-    /// containers.
+    /// Connects to the engine, then periodically rechecks it and sweeps unguarded containers.
     async fn look_after_engine(self) {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {

@@ -1,5 +1,4 @@
-//! Gives processes with files the same path and host name on every drone, so that a move looks like a
-//! restart.
+//! Gives processes with files the same path and host name on every drone, so a move looks like a restart.
 
 use holdfast_guard::{LAST_PID_FILE, probe_host_name};
 use std::fs::{self, File};

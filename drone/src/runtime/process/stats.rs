@@ -101,8 +101,7 @@ impl Meter {
         Self { began: Instant::now(), latest: Arc::default() }
     }
 
-    /// Waits for the next multiple of `interval`, and returns the usage of `guard`'s tree and the machine's
-    /// ticks.
+    /// At the next multiple of `interval`, returns the usage of `guard`'s tree and the machine's ticks.
     async fn measure(&self, guard: i32, interval: Duration) -> Option<(Used, u64)> {
         sleep(interval - Duration::from_nanos_u128(self.began.elapsed().as_nanos() % interval.as_nanos()))
             .await;
