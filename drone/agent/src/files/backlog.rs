@@ -4,7 +4,7 @@
 //!
 //! | the save | what the start does to it |
 //! | --- | --- |
-//! | of the running backend | its upload continues. The log rejects the commit, but the next save reuses its blocks |
+//! | of the running backend | its upload continues uncommitted, and the next save reuses its blocks |
 //! | the final one | it is cancelled, since it reads the directory as it goes |
 //!
 //! After [`SETBACKS_MAX`] of these without a commit, a start waits for the final save.
