@@ -1,16 +1,17 @@
-//! Saves have no POSIX ACLs. With an ACL, a mode's group bits are the mask: the most that any named user or
-//! group may do. The owning group must not gain that, so the saved mode has the group's own ACL entry.
+//! Saves do not store POSIX ACLs. With an ACL, a mode's group bits are the mask, the upper limit for named
+//! users and groups. To keep the owning group from gaining those rights, the saved mode uses its own ACL
+//! entry.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 const GROUP_BITS: u32 = 0o070;
 const ATTRIBUTE: &str = "system.posix_acl_access";
-/// The tag of the owning group's entry, in that attribute.
+/// The tag of the owning group's entry in `system.posix_acl_access`.
 const GROUP_TAG: [u8; 2] = [4, 0];
-/// Room for 500 entries, which is the most that ext4 has.
+/// Room for 500 ACL entries, the maximum on ext4.
 const ATTRIBUTE_BYTES_MAX: usize = 4096;
 
-/// Whether the group may do more than everyone. If not, no ACL is worth reading.
+/// Returns true if the group has a permission that others lack. Only then is the ACL worth reading.
 pub(crate) fn favours_group(mode: u32) -> bool {
     mode & GROUP_BITS & !(mode << 3) != 0
 }
@@ -19,12 +20,12 @@ fn limited(mode: u32, group_rights: u32) -> u32 {
     mode & (!GROUP_BITS | group_rights << 3)
 }
 
-/// The mode to save for an entry of a directory.
+/// Returns the mode to save for the entry `name` in `dir`, with the group bits limited by its ACL.
 pub(crate) fn mode_on_disk(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> u32 {
     let path = [format!("/proc/self/fd/{}/", dir.as_raw_fd()).as_bytes(), name].concat();
     let mut acl = [0; ATTRIBUTE_BYTES_MAX];
     match rustix::fs::lgetxattr(path.as_slice(), ATTRIBUTE, &mut acl[..]) {
-        // A version of four bytes is followed by the entries: a tag, the rights, and an id.
+        // The attribute is a 4-byte version followed by 8-byte entries: tag, permissions and id.
         Ok(len) => {
             let (entries, _) = acl.get(4..len).unwrap_or_default().as_chunks::<8>();
             match entries.iter().find(|it| it[..2] == GROUP_TAG) {
@@ -37,7 +38,7 @@ pub(crate) fn mode_on_disk(dir: BorrowedFd<'_>, name: &[u8], mode: u32) -> u32 {
     }
 }
 
-/// The mode to save for a tar member with this ACL, such as `user::rw-,group::r--,mask::rw-,other::---`.
+/// Returns the mode to save for a tar member with an `acl` such as `user::rw-,group::r--,mask::rw-`.
 pub(crate) fn mode_in_archive(acl: &[u8], mode: u32) -> u32 {
     let mut entries = acl.split(|byte| b",\n".contains(byte));
     let Some(rights) = entries.find_map(|entry| entry.strip_prefix(b"group::")) else { return mode };

@@ -20,7 +20,7 @@ use std::io::{Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 
 const PART_BYTES: u64 = 4 << 20;
-/// Several times the size of a backup's header.
+/// How much to read to get a backup's header: several times the header's size.
 const START_BYTES: u64 = 16 << 10;
 /// Two days of hourly backups.
 const KEPT_MAX: usize = 48;
@@ -31,18 +31,18 @@ struct BackupIndex {
     blake3: String,
 }
 
-/// Part 0 is the index.
+/// Returns the object name of a backup's part. Part 0 is the index.
 fn name_of(number: u64, part: u64) -> String {
     if part == 0 { format!("{number:020}") } else { format!("{number:020}.{part}") }
 }
 
-/// Accepts only the spelling that Holdfast writes.
+/// Parses an object name into backup number and part. Accepts only the exact output of `name_of`.
 fn parse(name: &str) -> Option<(u64, u64)> {
     let (number, part) = name.split_once('.').unwrap_or((name, "0"));
     Some((number.parse().ok()?, part.parse().ok()?)).filter(|&(number, part)| name_of(number, part) == name)
 }
 
-/// The numbers of the backups that have an index, the newest first.
+/// Returns the numbers of the backups that have an index, newest first.
 fn indexed(objects: &[(u64, u64)]) -> Vec<u64> {
     objects.iter().rev().filter(|(_, part)| *part == 0).map(|(number, _)| *number).collect()
 }
@@ -73,7 +73,7 @@ impl Store {
         Ok(number)
     }
 
-    /// Deletes all but the `needed` ones, and the newest 48 that are not `damaged`.
+    /// Deletes all backups except those in `needed` and the newest 48 that are not in `damaged`.
     pub(crate) async fn prune_controller_backups(&self, needed: &[u64], damaged: &[u64]) -> Result<()> {
         let mut objects = self.backup_objects().await?;
         let mut kept = indexed(&objects);
@@ -87,12 +87,12 @@ impl Store {
         Ok(())
     }
 
-    /// The numbers of the complete backups, the newest first.
+    /// Returns the numbers of the complete backups, newest first.
     pub async fn controller_backups(&self) -> Result<Vec<u64>> {
         Ok(indexed(&self.backup_objects().await?))
     }
 
-    /// The first bytes of a backup, which have its header. They are not verified.
+    /// Returns the first bytes of a backup, which contain its header, without verifying them.
     pub async fn controller_backup_start(&self, number: u64) -> Result<Bytes> {
         self.read(&Folder::Controllers, &name_of(number, 1), Some(0..START_BYTES)).await
     }
@@ -113,7 +113,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that no part of a backup is missing or cut short, without reading the parts.
+    /// Checks that no part of a backup is missing or truncated, without reading the parts.
     pub(crate) async fn check_controller_backup(&self, number: u64) -> Result<()> {
         let index = self.controller_backup_index(number).await?;
         let mut parts = self.list(&Folder::Controllers).await?;
@@ -129,7 +129,7 @@ impl Store {
         serde_json::from_slice(&index).map_err(|_| damaged(number, "it is not an index"))
     }
 
-    /// The number and the part of each object, in ascending order.
+    /// Lists the backup objects as (number, part), in ascending order.
     async fn backup_objects(&self) -> Result<Vec<(u64, u64)>> {
         let listing = self.list(&Folder::Controllers).await?;
         let mut objects: Vec<_> = listing.iter().filter_map(|(name, _)| parse(name)).collect();
@@ -137,7 +137,7 @@ impl Store {
         Ok(objects)
     }
 
-    /// A backup has secrets, and the directory of a `file://` store may be readable by all.
+    /// Creates `folder` with mode 0700 in a `file://` store, since backups contain secrets.
     pub(crate) async fn create_private(&self, folder: &Folder) -> Result<()> {
         let Some(folder) = self.directory().map(|root| root.join(folder.path())) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What a new save reuses of an earlier one.
+//! Loads and checks the earlier save whose chunks a new save reuses.
 
 use crate::budget::Transfer;
 use crate::catalog::Catalog;
@@ -10,17 +10,17 @@ use crate::store::KeyStore;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::HashMap;
 
-/// The save that a new one is made from: its parent or its donor.
+/// The earlier save that a new save builds on: its parent or its donor.
 #[derive(Default)]
 pub(crate) struct Base {
-    /// Absent if nothing is reused.
+    /// `None` if no earlier save is reused.
     manifest: Option<Manifest>,
     pub catalog: Catalog,
-    /// When the store was last seen to have its objects, in milliseconds since 1970.
+    /// When the base's objects were last checked in the store, in milliseconds since 1970.
     pub checked_ms: u64,
-    /// How many of them the checks so far have covered.
+    /// The position in the base's objects at which the next check resumes.
     checked_objects: usize,
-    /// The store has lost one of them.
+    /// True if the store has lost an object of the base.
     pub is_incomplete: bool,
 }
 
@@ -33,7 +33,7 @@ impl Base {
         self.manifest.as_ref().filter(|manifest| Some(manifest.save.id) == new.parent)
     }
 
-    /// Becomes the save that was written from its catalog.
+    /// Makes the save that was just written from this catalog the new base.
     pub fn advance(&mut self, manifest: Manifest, tail_slot: Option<u32>) {
         tail_slot.inspect(|&slot| self.catalog.inventory.set_object(slot, manifest.own));
         self.manifest = Some(manifest);
@@ -42,7 +42,7 @@ impl Base {
 }
 
 impl KeyStore {
-    /// Ignores a damaged parent, which must not prevent the save that replaces it. Other errors are returned.
+    /// Loads the base for `new`. A damaged parent is ignored, so that it cannot block its own replacement.
     pub(crate) async fn base(&self, new: &NewSave, transfer: &Transfer) -> Result<Base> {
         let mut base = Base::default();
         if new.reuses
@@ -56,7 +56,8 @@ impl KeyStore {
                 Err(error) => return Err(error),
             }
         }
-        // The directory may be gone after this save: the last chance to replace lost objects.
+        // Check every object: the directory may be deleted after this save, so lost ones must be replaced
+        // now.
         self.check(&mut base, new, usize::MAX).await.map(|()| base)
     }
 
@@ -76,14 +77,14 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Those among some of a save's objects that are missing or have the wrong size.
+    /// Returns the names of the `objects` that are missing from the store or have the wrong size.
     pub(crate) async fn lost_objects(
         &self,
         source: &Save,
         objects: &[Object],
         new: &NewSave,
     ) -> Result<Vec<ObjectName>> {
-        // A running backend can leave so many objects that a listing takes minutes.
+        // Query each object of a running backend's save: there can be so many that a listing takes minutes.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
             self.sizes(objects.iter().map(Object::name)).await?
         } else {

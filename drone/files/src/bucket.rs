@@ -1,4 +1,4 @@
-//! A store that is a prefix in an S3 bucket, or a directory.
+//! The store implementation for a prefix in an S3 bucket, or for a directory.
 //!
 //! Only plain PUT, GET, HEAD, DELETE and listings are used, since S3 servers differ in conditional writes, multipart uploads
 //! and bulk deletion.
@@ -24,12 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) struct Bucket {
-    /// Normalised.
     pub url: String,
     /// The directory of a `file://` store.
     pub root: Option<PathBuf>,
     objects: Box<dyn ObjectStore>,
-    /// Takes the PUTs once the server has required a checksum. Not every server accepts that header.
+    /// The client for PUTs once the server has demanded a checksum. Some servers reject that header.
     checksummed: Option<AmazonS3>,
     requires_checksum: AtomicBool,
     prefix: Path,
@@ -70,7 +69,7 @@ impl Bucket {
         })
     }
 
-    /// Creates a `file://` store. Its folders are private too, since the operator may have made its root.
+    /// Creates a `file://` store. Each folder gets mode 0700, since an existing root may be world-readable.
     pub async fn create(&self) -> Result<()> {
         let Some(root) = self.root.clone() else { return Ok(()) };
         blocking(move || {
@@ -96,7 +95,6 @@ impl Bucket {
         Err(FilesError::Store("no such store (is its file system mounted?)".into()))
     }
 
-    /// The paths of the folders of all keys.
     pub async fn key_folders(&self) -> Result<Vec<String>> {
         self.require_root().await?;
         let listing = self.objects.list_with_delimiter(Some(&self.path(KEYS)?)).await;
@@ -123,7 +121,7 @@ impl Bucket {
         if http::is_missing_object(&error) {
             return self.require_root().await.map(|()| None);
         }
-        // Stores cut a range that ends past the object, but refuse one that also starts there.
+        // Stores truncate a range that ends past the object, but reject a range that starts past it.
         if let Some(range) = range
             && http::may_be_about_range(&error)
             && self
@@ -137,7 +135,7 @@ impl Bucket {
         Err(failure(&error))
     }
 
-    /// A missing directory counts as empty.
+    /// Lists the names and sizes of the objects in `folder`. A missing directory counts as empty.
     pub async fn list_path(&self, folder: &str) -> Result<Vec<(String, u64)>> {
         if let Some(directory) = self.root.as_ref().map(|root| root.join(folder)) {
             return blocking(move || list_directory(&directory)).await;
@@ -147,9 +145,9 @@ impl Bucket {
         Ok(objects.iter().filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))).collect())
     }
 
-    /// Waits for room on the link. The extensions take the turn to the transport.
+    /// Waits for capacity on the link. The returned extensions pass the [`Turn`] to the HTTP transport.
     async fn turn(&self, payload: Payload) -> (Arc<Turn>, Extensions) {
-        // A directory shows no progress that a limit could follow.
+        // Don't limit a `file://` store: it reports no progress to which the limit could adapt.
         let payload = if self.root.is_some() { Payload::Small } else { payload };
         let turn = Arc::new(self.link.turn(payload).await);
         let mut extensions = Extensions::new();
@@ -197,12 +195,12 @@ impl Objects for Bucket {
 
     async fn size(&self, folder: &Folder, name: &str) -> Result<Option<u64>> {
         let path = self.path_in(folder, name)?;
-        // The response to a HEAD has no body, which alone tells a missing object from a missing bucket.
+        // Use GET, not HEAD: only the error's body distinguishes a missing object from a missing bucket.
         match self.objects.get_opts(&path, GetOptions::new().with_range(Some(0..1))).await {
             Err(error) if http::is_missing_object(&error) => self.require_root().await.map(|()| None),
             Ok(found) => {
                 let size = found.meta.size;
-                // Otherwise the connection could not be used again.
+                // Drain the body, so that the connection can be reused.
                 found.bytes().await.map(|_| Some(size)).map_err(|error| failure(&error))
             }
             Err(error) => match self.objects.head(&path).await {
@@ -239,9 +237,9 @@ fn failure(error: &(dyn std::error::Error + 'static)) -> FilesError {
     if http::is_transient(error) { FilesError::Transient(cause) } else { FilesError::Store(cause) }
 }
 
-/// The names and sizes of the files in a directory, which may be missing. It blocks.
+/// Returns the names and sizes of the files in `directory`, or nothing if it is missing. Blocks.
 ///
-/// `object_store` omits files that it cannot stat, so an IO error would look like a shorter listing.
+/// `object_store` is unsuitable: it omits files that it cannot stat, which would hide IO errors.
 pub fn list_directory(directory: &std::path::Path) -> io::Result<Vec<(String, u64)>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -16,26 +16,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A larger listing needs a share. It is some 5,000 files, or 1 GB.
+/// A listing above this size (about 5,000 files, or 1 GB of data) needs a share of the tree budget.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
-/// A save that reads more files leaves megabytes of small allocations behind.
+/// A save that reads more files than this leaves megabytes of small allocations behind.
 pub(crate) const FEW_FILES: usize = 5_000;
-/// The buffer that comes with a slot.
+/// The size of the private buffer that each transfer gets with its slot.
 pub(crate) const OWN_BUFFER_BYTES: usize = 512 << 10;
-/// The most of a lane's buffers that one transfer holds.
+/// The limit on the shared buffer memory that one transfer may hold.
 const TRANSFER_BUFFER_BYTES: usize = 20 << 20;
 const LANE_BUFFER_BYTES: usize = 40 << 20;
-/// For listings as they are stored. They take several times as much in memory.
+/// A lane's budget for listings, by stored size. They take several times as much in memory.
 const LANE_TREE_BYTES: usize = 32 << 20;
 
 pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, Some(LANE_TREE_BYTES)));
-/// Most of these are small, and only wait for the store. A running backend's tree stays in memory anyway.
+/// Saves of running backends: many slots, as most are small, and no tree budget, as trees stay in memory.
 pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, None));
 pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
-/// The right to a buffer.
+/// A reservation of buffer memory.
 pub(crate) struct Permit {
-    /// Of the transfer's own buffer, or of its limit for shared ones.
+    /// Taken from the transfer's private buffer, or from its limit on shared buffers.
     own: OwnedSemaphorePermit,
     shared: Option<Share>,
 }
@@ -95,8 +95,8 @@ impl Lane {
     }
 }
 
-/// Once glibc has freed one large buffer, it keeps the following ones in an arena for each thread, which multiplies the budget by
-/// the number of threads. A fixed threshold turns that off for the process.
+/// Fixes glibc's mmap threshold. By default glibc raises it after a large buffer is freed and then caches
+/// such buffers in per-thread arenas, which multiplies the budget by the number of threads.
 fn return_large_buffers_to_the_kernel() {
     #[cfg(target_env = "gnu")]
     {
@@ -106,7 +106,7 @@ fn return_large_buffers_to_the_kernel() {
     }
 }
 
-/// glibc keeps free memory that lies between live allocations.
+/// Returns free heap pages to the kernel. glibc otherwise keeps those between live allocations.
 pub(crate) fn release_free_memory() {
     // SAFETY: `malloc_trim` takes no pointer, and locks each arena while it works on it.
     #[cfg(target_env = "gnu")]
@@ -162,13 +162,12 @@ impl Transfer {
         self.lane.wait(&self.progress, either).await.ok_or_else(cancelled)
     }
 
-    /// Returns `None` if a shared buffer is not free at once.
     pub fn try_reserve_shared(&self, bytes: usize) -> Option<Permit> {
         let own = Arc::clone(&self.buffer_limit).try_acquire_many_owned(bytes as u32).ok()?;
         Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
     }
 
-    /// Returns false if the transfer has to wait for [`Self::allow_large_tree`]. Only its first share counts.
+    /// Tries to reserve tree memory, once per transfer. On false, wait with [`Self::allow_large_tree`].
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
         let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;
@@ -176,7 +175,7 @@ impl Transfer {
         shares.try_acquire(&self.namespace, bytes).is_some_and(|share| self.large_tree.set(share).is_ok())
     }
 
-    /// The caller must hold no buffer.
+    /// Waits for a share of the tree budget. The caller must hold no buffer, or it could deadlock.
     pub async fn allow_large_tree(&self, bytes: usize) {
         if let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) {
             let share = self.lane.wait(&self.progress, shares.acquire(&self.namespace, bytes)).await;
@@ -197,7 +196,6 @@ pub(crate) fn cancelled() -> FilesError {
     FilesError::Disk("the transfer was cancelled".into())
 }
 
-/// Runs work that uses the disk or much CPU on a thread of its own.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -205,7 +203,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     result.map_err(|error| FilesError::Disk(format!("a thread of the transfer failed: {error}")))?
 }
 
-/// As [`crate::yielding`], for a part of a transfer.
+/// Calls [`crate::yielding`], and converts a failure to start the thread into a [`FilesError`].
 pub(crate) fn yielding<T: Send>(is_bulk: bool, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     crate::yielding(is_bulk, work)
         .map_err(|error| FilesError::Disk(format!("cannot start a thread for the transfer: {error}")))?

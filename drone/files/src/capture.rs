@@ -1,18 +1,18 @@
 //! Reads the changed files, which together with the mirror form a snapshot of the directory at one instant.
 //!
-//! A program can notice a stop, so a capture first tries to do without one:
+//! A program can notice being stopped, so a capture first tries to run without stopping it:
 //!
 //! 1. It reads the stamps, and makes sure that any later system call that changes an inode moves its stamp.
-//! 2. It checks that no file to read is mapped, since a write to a mapping that exists may move no stamp.
-//!    That check can miss a mapping that is being moved, so it also writes the files back.
-//! 3. It reads the stamps again. If none has moved, the beginning of this step is the instant.
-//! 4. It reads each file, which must keep its stamp until then. A later change to the file does no harm.
+//! 2. It checks that no file to be read is memory-mapped, since a write to an existing mapping may not move
+//!    the stamp. That check can miss a mapping that is being moved, so it also flushes the files.
+//! 3. It reads the stamps again. If none has moved, the snapshot's instant is the start of this step.
+//! 4. It reads each file, whose stamp must not move before the read ends. Later changes do no harm.
 //!
-//! A write that is in progress at the instant is waited for, unless it is direct. A crash could tear that one
-//! too, and whatever waits for it comes after the instant.
+//! The capture waits for any write in progress at the instant, except direct I/O. A crash could tear such a
+//! write too, and anything that waits for it happens after the instant.
 //!
-//! If a file is mapped, or stamps move in several attempts, the instant is a stop of the writers. Either way
-//! a capture with much to read does so beforehand, and then reads only what has changed since.
+//! If a file is mapped, or stamps move in several attempts, the capture stops the writers instead. In both
+//! cases it reads large amounts of data in advance, and then rereads only the files that changed since.
 
 use crate::budget::{Transfer, yielding};
 use crate::catalog::{Catalog, Inventory};
@@ -30,49 +30,49 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// So much is left to a stop.
+/// The most data that should be left to read while the writers are stopped.
 const STOPPED_BYTES_MAX: u64 = 16 << 20;
-/// Opening a file takes about as long as reading so much.
+/// The cost of opening a file, as the number of bytes that could be read in the same time.
 const OPEN_BYTES: u64 = 16 << 10;
 /// Above this cost of rereading doubtful files, a writeback and a check of the writers' mappings is cheaper.
 pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
-/// A larger file is read before a stop only if that spares the stop from reading it.
+/// A file above this size is read ahead only if the stop then need not read it again.
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROUNDS_MAX: usize = 4;
 const STOPS_MAX: usize = 5;
-/// A stop's work ends this long before the stop would end by itself.
+/// Work during a stop is aborted this long before the stop times out.
 const STOP_MARGIN: Duration = Duration::from_millis(100);
-/// The pauses before the further attempts without a stop, in which a burst of writes can end.
+/// The pauses between attempts to capture without a stop. They let a burst of writes end.
 const RETRY_PAUSES: [Duration; 4] =
     [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(1), Duration::from_millis(2)];
-/// Once the attempts have taken this long, none that needs a pause is made.
+/// Once the attempts without a stop have taken this long, only retries without a pause are made.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
-/// After failed attempts, captures begin with a stop for so many times as long as those took, up to a limit.
+/// After failed attempts, captures go straight to a stop for this multiple of the time that was wasted.
 const COOLDOWN_FACTOR: u32 = 16;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
-/// Reading so many files again at the next save costs more than asking the writers about direct I/O.
+/// From this many files on, checking the writers for direct I/O is cheaper than rereading at the next save.
 const TRUSTED_FILES_MIN: usize = 8;
 
-/// How an attempt without a stop has ended.
+/// The outcome of an attempt to capture without a stop.
 #[derive(PartialEq, Eq)]
 enum Attempt {
     Captured,
-    /// Something has changed meanwhile.
+    /// A file changed during the attempt.
     Conflict,
     /// A change might go unnoticed.
     NeedsStop,
 }
 
-/// Takes what is read.
+/// Receives the data that a capture reads.
 pub(crate) trait Sink {
-    /// Is called for each name and block, and may interrupt the work.
+    /// Called for each name and block. An error aborts the capture.
     fn step(&mut self, bytes: usize) -> Result<()>;
 
-    /// Gets a chunk that the inventory lacks.
+    /// Stores a chunk that is not in the inventory yet.
     fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()>;
 }
 
-/// A save of a directory that nothing writes to needs no spool.
+/// Packs chunks directly. A directory without writers needs no spool.
 impl Sink for Packer {
     fn step(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes)
@@ -106,7 +106,7 @@ fn too_long() -> FilesError {
     FilesError::Disk("the backend would be stopped for too long: too much of its files keeps changing".into())
 }
 
-/// What it costs to read these files.
+/// Estimates the cost of reading the files `ids`, in bytes.
 pub(crate) fn cost<'a>(tracker: &Tracker, ids: impl IntoIterator<Item = &'a Id>) -> u64 {
     ids.into_iter().fold(0, |sum, &id| sum.saturating_add(size(tracker, id)).saturating_add(OPEN_BYTES))
 }
@@ -139,11 +139,11 @@ pub(crate) struct Capture<'a> {
     memo: Option<&'a mut PieceMemo>,
     /// The files that were read. Without a memo, it leaves out those that have exactly their saved extents.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
-    /// Those among them that the catalog has with another content.
+    /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
     data_bytes: u64,
     spare_extents: Option<usize>,
-    /// The large files for which a read before the stop is of no use.
+    /// Large files that change too often to be worth reading before the stop.
     busy: BTreeSet<Id>,
 }
 
@@ -158,7 +158,7 @@ impl<'a> Capture<'a> {
         Self { tracker, catalog, memo, contents, differing, data_bytes: 0, spare_extents, busy }
     }
 
-    /// Reads all files that need it, in a directory that nothing writes to. Returns false if something does.
+    /// Reads all changed files of a directory without writers. Returns false if a file changes anyway.
     pub fn read_all(&mut self, sink: &mut dyn Sink) -> Result<bool> {
         let mut dirs = Dirs::new(self.tracker.dir())?;
         for id in self.to_read() {
@@ -173,7 +173,8 @@ impl<'a> Capture<'a> {
 
     /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
     ///
-    /// Before `cooldown_until` it begins with a stop, so that a busy backend seldom pays for both ways.
+    /// Before `cooldown_until`, stops the writers at once, so that a busy backend seldom pays for both
+    /// methods.
     pub fn run(
         &mut self,
         writers: &dyn Writers,
@@ -197,7 +198,7 @@ impl<'a> Capture<'a> {
         cost(self.tracker, &self.tracker.changes.unread) > STOPPED_BYTES_MAX
     }
 
-    /// Returns false if a stop is needed.
+    /// Tries to capture while the writers run, with retries. Returns false if a stop is needed.
     fn without_stop(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<bool> {
         let began = Instant::now();
         let mut attempt = self.while_running(writers, sink)?;
@@ -212,7 +213,7 @@ impl<'a> Capture<'a> {
         Ok(attempt == Attempt::Captured)
     }
 
-    /// One attempt without a stop. It must follow a refresh.
+    /// Makes one attempt to capture without a stop. The tracker must have just been refreshed.
     fn while_running(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<Attempt> {
         if !self.tracker.settle_stamps(&mut || sink.step(0))? {
             return Ok(Attempt::Conflict);
@@ -229,7 +230,7 @@ impl<'a> Capture<'a> {
         }
         let is_much = ids.len() >= TRUSTED_FILES_MIN || cost(self.tracker, &ids) > STOPPED_BYTES_MAX;
         let witness = Witness::new(is_much.then_some(writers));
-        // A small file that has just changed, such as a log, is read before it can change again.
+        // Read small, recently changed files such as logs first, before they can change again.
         ids.sort_by_key(|&id| {
             let node = self.tracker.mirror[id].stamp.node;
             (node.size > SMALL_FILE_BYTES, Reverse((node.mtime_seconds, node.mtime_nanos)))
@@ -249,13 +250,13 @@ impl<'a> Capture<'a> {
         Ok(Attempt::Captured)
     }
 
-    /// Must follow [`Self::read_ahead`].
+    /// Captures by stopping the writers, up to `STOPS_MAX` times. Call [`Self::read_ahead`] first.
     fn with_stops(&mut self, writers: &dyn Writers, spool: &mut Spool, transfer: &Transfer) -> Result<()> {
         let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
             if stop > 1 {
-                // The stop itself keeps its priority, since the backend waits for it.
+                // Only the read-ahead runs at low priority, since the backend waits for the stop itself.
                 let sink = &mut Spooling { spool, transfer, until: None };
                 yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
             }
@@ -273,7 +274,7 @@ impl<'a> Capture<'a> {
             failure = match captured {
                 Ok(true) => return Ok(()),
                 Ok(false) => FilesError::Disk("its files keep changing while the backend is stopped".into()),
-                // The next stop would have to read the same files again.
+                // Give up: the next stop would have to read the same busy files again.
                 Err(error) if cost(self.tracker, &self.busy) > STOPPED_BYTES_MAX => return Err(error),
                 Err(error) => error,
             };
@@ -285,7 +286,7 @@ impl<'a> Capture<'a> {
         self.tracker.changes.unread.union(&self.tracker.changes.doubtful).copied().collect()
     }
 
-    /// Reads while the writers run, until little is left or a round no longer halves it.
+    /// Reads changed files while the writers run, until few bytes remain or a round fails to halve them.
     fn read_ahead(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<()> {
         let mut last_cost = u64::MAX;
         for _ in 0..ROUNDS_MAX {
@@ -336,7 +337,7 @@ impl<'a> Capture<'a> {
         may_defer: bool,
     ) -> Result<bool> {
         let pace = &mut || sink.step(0);
-        // The first one can overflow the queue of events by the watches that it removes.
+        // Retry once: the first refresh can overflow the inotify queue by removing watches.
         let is_complete =
             self.tracker.refresh(Purpose::Stop, pace)? || self.tracker.refresh(Purpose::Stop, pace)?;
         *quiescent = self.tracker.quiescent(&self.to_read());
@@ -349,7 +350,7 @@ impl<'a> Capture<'a> {
         Ok(is_complete && self.read_all(sink)?)
     }
 
-    /// Returns false if the file has changed meanwhile.
+    /// Reads one file and passes its new chunks to `sink`. Returns false if the file changed during the read.
     fn read(&mut self, id: Id, open: OpenFile, sink: &mut dyn Sink) -> Result<bool> {
         let saved = match self.tracker.mirror[id].saved_id {
             Some(saved_id) => self.catalog.extents(saved_id, 0..u64::MAX)?,
@@ -380,7 +381,7 @@ impl<'a> Capture<'a> {
             }
             self.data_bytes = data_bytes;
             self.spare_extents = cutter.spare_extents;
-            // A final save reads every file, and most of them are as the catalog has them.
+            // Skip unchanged files to save memory: a final save reads every file, and most match the catalog.
             let is_saved = self.memo.is_none() && !cuts.is_empty() && cuts.len() == saved.len();
             if !(is_saved && cuts.iter().all(|cut| cut.find(&saved).is_some())) {
                 self.contents.insert(id, cuts.into());

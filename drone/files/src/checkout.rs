@@ -1,12 +1,12 @@
-//! A *checkout* is a download that nobody changes, and from which the next one takes all that it can: pages
-//! of the listing, whole files as hard links, and the chunks of files that were edited or renamed.
+//! A *checkout* is a read-only download. The next checkout reuses as much of it as possible: pages of the
+//! listing, whole files as hard links, and the chunks of files that were edited or renamed.
 //!
 //! ```text
 //!   DIR/tree/     the save's files
 //!   DIR/listing   the save's slots and pages
 //! ```
 //!
-//! The earlier checkout only spares requests. Whatever is missing or damaged there is read from the store.
+//! The earlier checkout is only a cache. Anything missing or damaged in it is read from the store.
 
 use crate::catalog::{PAGES_BYTES_MAX, Pages};
 use crate::chunk::{Chunk, Hash, Object, Slots, hash};
@@ -23,7 +23,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The directory of a checkout that holds the save's files.
 pub const CHECKOUT_TREE: &str = "tree";
 const LISTING: &str = "listing";
 const LISTING_VERSION: u8 = 1;
@@ -48,7 +47,7 @@ pub(crate) struct EarlierCheckout {
 }
 
 impl EarlierCheckout {
-    /// Returns `None` if its listing cannot be used.
+    /// Opens the checkout in `dir`. Returns `None` if its listing is unusable.
     pub fn open(dir: &Path) -> Option<(Self, KnownPages)> {
         let (version, slots, index, leaves) =
             decode::<StoredListing, LISTING_BYTES_MAX>(&std::fs::read(dir.join(LISTING)).ok()?)?;
@@ -73,8 +72,8 @@ impl EarlierCheckout {
     }
 }
 
-/// The paths in a checkout's tree that were removed or modified, without those below such a path. It reads
-/// no file's content, and finds nothing if the listing cannot be used. It blocks.
+/// Returns the topmost paths in a checkout's tree that were removed or modified. Compares only metadata, and
+/// returns nothing if the listing is unusable. Blocks.
 pub fn damage_in_checkout(dir: &Path) -> Vec<PathBuf> {
     let Some((EarlierCheckout { root, tree, .. }, _)) = EarlierCheckout::open(dir) else { return Vec::new() };
     let mut cursor = Cursor::new(&root);
@@ -85,7 +84,7 @@ pub fn damage_in_checkout(dir: &Path) -> Vec<PathBuf> {
     damaged.map(|entry| OsString::from_vec(tree.path(entry)).into()).collect()
 }
 
-/// Compares whole seconds, since not every file system stores more.
+/// Checks an entry's type, and a file's size and mtime in whole seconds, which all file systems store.
 fn is_intact(dir: BorrowedFd<'_>, name: &[u8], node: &Node) -> bool {
     let Ok(found) = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else { return false };
     match (node.kind, file_type(&found)) {
@@ -112,13 +111,13 @@ fn contents_of(pages: &Pages) -> Option<KnownPages> {
     Some(known)
 }
 
-/// The positions and hashes of a file's chunks. The tree's extents must be sorted by node.
+/// Returns the positions and hashes of a file's chunks. The tree's extents must be sorted by node.
 fn content(tree: &Tree, entry: u32) -> impl Iterator<Item = (u64, Hash)> {
     let extents = tree.extents_of(tree.entries[entry as usize].node);
     extents.iter().map(|FileExtent { extent, .. }| (extent.position, extent.chunk.hash))
 }
 
-/// Takes files and chunks from an [`EarlierCheckout`]. Its methods return `None` for what that lacks.
+/// Reuses files and chunks of an [`EarlierCheckout`]. The methods return `None` on a cache miss.
 pub(crate) struct CheckoutReader<'a> {
     earlier: &'a EarlierCheckout,
     cursor: Cursor<'a>,
@@ -141,7 +140,6 @@ impl CheckoutReader<'_> {
         fs::linkat(old_dir, name, dir, name, AtFlags::empty()).ok()
     }
 
-    /// Returns the verified content of a chunk.
     pub fn read(&mut self, chunk: &Chunk) -> Option<Vec<u8>> {
         let EarlierCheckout { tree, chunks, .. } = self.earlier;
         let (entry, position) = *chunks.get(&chunk.hash)?;

@@ -1,4 +1,4 @@
-//! The unit that objects are made of: a part of a file, or a page of a listing. This module does no IO.
+//! Chunks, the units that objects consist of: parts of files, or pages of a listing. This module does no IO.
 
 use crate::objects::ObjectName;
 use bincode::{Decode, Encode};
@@ -6,15 +6,15 @@ use holdfast_types::files::SaveId;
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// Files are read in blocks, and no chunk of a file reaches from one into the next.
+/// Files are read in blocks of this size. No chunk crosses a block boundary.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 /// A block that changes often is stored in pieces of this size.
 pub(crate) const PIECE_BYTES: usize = 4 << 10;
-/// The most bytes of chunks in one object.
+/// The limit on the total size of the chunks in one object.
 pub(crate) const PACK_BYTES: usize = 4 << 20;
-/// A transfer of more is *bulk*, and yields to others.
+/// A transfer above this size is *bulk*, and yields to other transfers.
 pub const BULK_BYTES: u64 = 2 * PACK_BYTES as u64;
-/// The fastest level that still codes entropy.
+/// The fastest zstd level that still uses entropy coding.
 pub(crate) const ZSTD_LEVEL: i32 = 1;
 
 pub(crate) static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
@@ -23,8 +23,8 @@ pub(crate) fn is_zeros(data: &[u8]) -> bool {
     data == &ZEROS[..data.len()]
 }
 
-/// The first half of a BLAKE3 hash. Keys share nothing, so whoever spends 2^64 steps on a collision can only
-/// confuse two chunks that they wrote themselves.
+/// The first half of a BLAKE3 hash. Keys share no chunks, so an attacker who spends 2^64 steps on a collision
+/// can only corrupt their own files.
 pub(crate) type Hash = [u8; 16];
 
 pub(crate) fn hash(data: &[u8]) -> Hash {
@@ -37,9 +37,9 @@ pub(crate) fn hash(data: &[u8]) -> Hash {
 pub(crate) struct Object {
     pub save: SaveId,
     pub part: u32,
-    /// Where its chunks begin, which is 0 in a pack unless a fork has made that from a manifest.
+    /// The offset of the first chunk. It is 0 in a pack, unless a fork made the pack from a manifest.
     pub start: u32,
-    /// The length of its chunks together. They reach to its end.
+    /// The total length of the chunks, which extend to the end of the object.
     pub len: u32,
 }
 
@@ -56,15 +56,15 @@ impl Object {
 /// The objects of a save. Chunks refer to them by position.
 pub(crate) type Slots = [Option<Object>];
 
-/// Where some content is stored.
+/// A chunk's hash and its location in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Chunk {
     pub hash: Hash,
     pub len: u32,
     pub slot: u32,
-    /// Counted from the object's first chunk.
+    /// The offset from the object's first chunk.
     pub offset: u32,
-    /// Less than `len` if it is compressed.
+    /// Less than `len` if the chunk is compressed.
     pub stored_len: u32,
 }
 
@@ -73,7 +73,7 @@ impl Chunk {
         (self.slot, self.offset)
     }
 
-    /// Checks a chunk that was read from the store. All who use one rely on this.
+    /// Checks the bounds of a chunk that was read from the store. All later code relies on this check.
     pub fn is_valid(&self, slots: &Slots, len_max: usize) -> bool {
         let end = u64::from(self.offset) + u64::from(self.stored_len);
         (1..=self.len).contains(&self.stored_len)
@@ -81,7 +81,7 @@ impl Chunk {
             && matches!(slots.get(self.slot as usize), Some(Some(object)) if end <= object.len.into())
     }
 
-    /// Returns the content, or `None` if the stored bytes do not yield it.
+    /// Decompresses and verifies the `stored` bytes. Returns `None` if they are corrupt.
     pub fn unpack<'a>(&self, stored: &'a [u8]) -> Option<Cow<'a, [u8]>> {
         let data = if self.stored_len == self.len {
             Cow::Borrowed(stored)
@@ -104,7 +104,7 @@ impl Extent {
         self.position.saturating_add(self.chunk.len.into())
     }
 
-    /// Checks an extent that was read from the store, for a file of this size.
+    /// Checks the bounds of an extent that was read from the store, for a file of `size` bytes.
     pub fn is_valid(&self, slots: &Slots, size: u64) -> bool {
         let room = BLOCK_BYTES - (self.position % BLOCK_BYTES as u64) as usize;
         self.position.is_multiple_of(PIECE_BYTES as u64)
@@ -113,12 +113,12 @@ impl Extent {
     }
 }
 
-/// Chunks of one object that one request reads.
+/// A range of chunks in one object, read with a single request.
 pub(crate) struct Span {
-    /// Positions in the list that the span was made from.
+    /// Indexes into the chunk list that was passed to [`spans`].
     pub chunks: Range<usize>,
     pub object: Object,
-    /// Where the chunks are in the object, with the gaps between them.
+    /// The byte range in the object, including gaps between the chunks.
     pub bytes: Range<usize>,
 }
 

@@ -1,10 +1,10 @@
-//! The built-in store, as drones and the command line reach it: over the API of any one controller.
-//! The routes for uploads of code have the same protocol, whatever the store is.
+//! The client of the built-in store. Drones and the command line reach the store through the API of any one
+//! controller. Uploads of code use the same protocol, whatever the store is.
 //!
 //! Requests stay with one controller while it works. A slow request may be the link's fault, so it only
-//! triggers a readiness probe: the client switches if its controller fails that while another one passes.
-//! A transfer that is advancing stays where it is.
-//! Failures are not recorded in the shared list, since a full disk must not move the drone's session.
+//! triggers a readiness probe: the client switches if its controller fails the probe and another passes. A
+//! transfer that makes progress is never moved. Failures are not recorded in the shared member list, since a
+//! full disk must not move the drone's session.
 
 use crate::connection::{CONNECT_TIMEOUT, MeteredClient, SendError};
 use crate::error::{FilesError, Result};
@@ -32,26 +32,25 @@ pub(crate) const FILES_PATH: &str = "/ctrl/files";
 pub const OBJECT_PATH: &str = "/ctrl/files/object";
 pub const LISTING_PATH: &str = "/ctrl/files/objects";
 pub const OCTETS: &str = "application/octet-stream";
-/// In a response about an object: its size, or [`MISSING`]. A status 404 alone may come from a proxy.
+/// The response header with an object's size, or [`MISSING`]. A bare 404 could come from a proxy.
 pub const SIZE_HEADER: &str = "x-holdfast-object-size";
 pub const MISSING: &str = "missing";
 /// How long a controller may wait for the replicas.
 pub const COPIES_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A controller that has sent nothing for this long, while a request waits, is asked whether it is ready.
+/// A controller that is silent for this long during a request gets a readiness probe.
 const QUIET: Duration = Duration::from_millis(200);
-/// How long that controller has to respond before the others are probed too.
+/// How long the current controller has to answer the probe before the others are probed too.
 const READY_HEAD_START: Duration = Duration::from_millis(300);
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
-/// For how long a request is repeated once every controller has failed it. An election takes less.
+/// How long a request is retried if every controller fails it. An election takes less time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same while the replicas are catching up. A new attempt at the save would upload everything again.
+/// The retry timeout while replicas catch up. It is long, since a failed save must upload everything again.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// How often the preferred controller is checked while another one is in use.
 const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How to reach the controllers of a cluster.
 #[derive(Clone)]
 pub struct ClusterAccess {
     pub tls: ClientTls,
@@ -63,20 +62,20 @@ pub struct ClusterAccess {
 
 #[derive(Clone)]
 pub(crate) struct Controllers {
-    /// For probes and the list of members.
+    /// The client for readiness probes and for the member list.
     http: reqwest::Client,
     transfers: MeteredClient,
     link: Arc<Link>,
     access: ClusterAccess,
-    /// The path above the routes `object` and `objects`.
+    /// The path prefix of the routes `object` and `objects`.
     prefix: Arc<str>,
     choice: Arc<Mutex<Choice>>,
-    /// Held while the chosen controller is asked whether it is ready.
+    /// Held during a readiness probe, so that only one runs at a time.
     asking: Arc<tokio::sync::Mutex<()>>,
 }
 
 struct Choice {
-    /// Absent for the preferred one.
+    /// The controller in use. `None` means the preferred controller.
     url: Option<String>,
     heard_at: Instant,
     preferred_checked_at: Instant,
@@ -112,7 +111,7 @@ impl Reply {
         self.status == StatusCode::NOT_FOUND && self.size.as_deref() == Some(MISSING)
     }
 
-    /// Whether another controller would respond in the same way.
+    /// Returns true if another controller would give the same response, so that a retry is pointless.
     fn is_final(&self) -> bool {
         let is_refusal = self.status.is_client_error() && self.status != StatusCode::NOT_FOUND;
         self.status.is_success()
@@ -121,7 +120,7 @@ impl Reply {
             || self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
-    /// A replica that the majority needs is still fetching, and goes on with that meanwhile.
+    /// Returns true if a replica that the majority needs is still catching up.
     fn is_busy(&self) -> bool {
         serde_json::from_slice::<serde_json::Value>(&self.body).is_ok_and(|body| body["code"] == "Overloaded")
     }
@@ -185,7 +184,7 @@ impl Controllers {
         body.map(|_| controller).map_err(drop)
     }
 
-    /// Resolves once another controller than the one at `url` is chosen.
+    /// Probes the controller at `url` whenever it is silent. Resolves once another controller is chosen.
     async fn replaced(&self, url: &str) {
         loop {
             sleep(QUIET).await;
@@ -209,7 +208,7 @@ impl Controllers {
         }
     }
 
-    /// As [`Self::replaced`], but not during progress: on a congested link, any probe may be the slowest.
+    /// Like [`Self::replaced`], but waits while the transfer advances: congestion can delay any probe.
     async fn given_up(&self, url: &str, turn: &Turn) {
         loop {
             self.replaced(url).await;
@@ -255,14 +254,14 @@ impl Controllers {
         Ok(Reply { status: response.status(), size, body: body.into() })
     }
 
-    /// Returns a success, or the reply about a missing object. Every request may be repeated.
+    /// Sends `request`, with retries (all are idempotent). A "missing object" reply counts as a success.
     async fn request(&self, request: Request) -> Result<Reply> {
         let turn = Arc::new(self.link.turn(request.payload).await);
         let began = Instant::now();
         let mut failures = 0;
         let mut asked = Vec::new();
         let members = &self.access.members;
-        // A controller's own words say more than that another one is down.
+        // Prefer reporting a controller's error message over another controller's connection failure.
         let mut refusal = None;
         loop {
             let url = self.chosen().ok_or_else(|| FilesError::Store("no controller is known".into()))?;
@@ -312,7 +311,7 @@ impl Controllers {
         }
     }
 
-    /// Also shows that the reply is a controller's.
+    /// Parses the size header, whose presence also proves that the reply came from a controller.
     fn size_in(reply: &Reply) -> Result<u64> {
         let size = reply.size.as_ref().and_then(|size| size.parse().ok());
         size.ok_or_else(|| FilesError::Store(format!("the response lacks the header {SIZE_HEADER}")))
@@ -368,7 +367,7 @@ impl Objects for Controllers {
         Ok(listing.into_iter().collect())
     }
 
-    /// Each controller collects its own replica.
+    /// Does nothing: each controller collects the garbage in its own replica.
     async fn delete(&self, _: &Folder, _: &str) -> Result<()> {
         Ok(())
     }

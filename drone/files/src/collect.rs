@@ -1,4 +1,4 @@
-//! Deletes the objects of a key that none of its kept saves needs.
+//! Garbage collection: deletes a key's objects that no retained save needs.
 
 use crate::error::{FilesError, Result};
 use crate::history::{marked_deletion, saves_in};
@@ -12,15 +12,15 @@ use std::collections::BTreeSet;
 /// How long an expired save's objects stay, so that a running download, export or restore can finish.
 const GRACE_MS: u64 = 60 * 60 * 1000;
 const DELETIONS_PER_OWNER_CHECK: usize = 100;
-/// Deletions in flight. They must keep up with a backend that is saved for every write.
+/// The limit on concurrent deletions, which must keep up with a backend that is saved on every write.
 const DELETIONS_MAX: usize = 16;
 
-/// What a collection may delete.
+/// The objects that a garbage collection may delete.
 #[derive(Debug)]
 pub struct Garbage {
-    /// Manifests come first, so that an interrupted collection leaves no save that looks whole and is not.
+    /// Manifests come first, so that an interrupted collection never leaves a manifest without its packs.
     pub objects: Vec<ObjectName>,
-    /// The time until there is more, or `None` if the anchor keeps no other save.
+    /// The time until the next save expires, or `None` if the anchor retains no other save.
     pub more_in_ms: Option<u64>,
 }
 
@@ -44,7 +44,7 @@ impl KeyStore {
         Ok(garbage.more_in_ms)
     }
 
-    /// Manifests go first, so that an interruption leaves no save that looks whole and is not.
+    /// Deletes `objects`, manifests first, so that an interruption never leaves a manifest without packs.
     pub async fn delete_objects(&self, objects: Vec<ObjectName>) -> Result<()> {
         let (manifests, packs): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| object.part == 0);
         for alike in [manifests, packs] {
@@ -77,7 +77,7 @@ impl KeyStore {
         for (save, _) in &kept {
             match self.spare(save.id, &mut garbage).await {
                 Err(FilesError::Damaged(_)) if save.kind == SaveKind::Delete => {}
-                // It may be put back before it expires, and can need any object up to its own.
+                // The damaged manifest may still be repaired, and can refer to any object up to its own save.
                 Err(FilesError::Damaged(_)) => garbage.retain(|object| object.save > save.id),
                 result => result?,
             }
@@ -87,14 +87,15 @@ impl KeyStore {
                 Err(FilesError::Damaged(_)) if present.contains(&id) => {
                     garbage.retain(|object| object.save > id)
                 }
-                // A record from a backup can have a name that was forgotten since.
+                // A record restored from a backup can name a checkpoint that has been deleted since.
                 Err(FilesError::Damaged(_)) => {}
                 result => result?,
             }
         }
-        // A later restore may refer to a save that has expired since, if this collection is overdue. A damaged manifest cannot be
-        // restored, and if it was abandoned it would otherwise stop this collection permanently.
-        // Of a running backend's many saves, all but the first and the last refer only to objects that their parents do.
+        // Spare the objects of later saves: if this collection is overdue, a restore may refer to a save that
+        // has expired since. Skip damaged manifests, which would otherwise block collection forever. Only the
+        // first and last save of a generation are read, since the others use no old objects beyond their
+        // parents'.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);
@@ -111,7 +112,7 @@ impl KeyStore {
         Ok(Garbage { objects, more_in_ms: kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min() })
     }
 
-    /// Takes what a save needs out of `garbage`.
+    /// Removes the objects that `save` needs from `garbage`.
     async fn spare(&self, save: SaveId, garbage: &mut BTreeSet<ObjectName>) -> Result<()> {
         if !garbage.is_empty() {
             for object in self.manifest(save).await?.objects() {

@@ -1,4 +1,4 @@
-//! Tells whether a directory equals a save or was rolled back behind it, without downloading the save's data.
+//! Checks whether a directory equals a save or is older than it, without downloading the save's data.
 
 use crate::budget::{DOWNLOADS, Transfer, blocking, cancelled};
 use crate::capture::equals_saved;
@@ -15,18 +15,18 @@ use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Whether an entry of `dir` has changed after `moment` but is dated before it, as a restored one is. It blocks.
+/// Returns true if an entry changed after `moment` but has an earlier mtime, as after a restore. Blocks.
 pub fn has_backdated_entry(dir: &Path, exclude: Exclude, moment: SystemTime) -> bool {
     let moment = moment.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as i64);
     let mut tracker = Tracker::new(dir, exclude, None);
-    // A save reports what cannot be listed.
+    // Ignore listing errors here: the next save reports them.
     tracker.refresh(Purpose::Update, &mut || Ok(())).is_ok()
         && tracker.mirror.all_ids().any(|id| tracker.mirror[id].stamp.is_backdated_across(moment))
 }
 
 impl KeyStore {
-    /// Whether `dir`, which nothing may change meanwhile, has what the save has. Excluded entries and the
-    /// modification times of directories do not count. It is false if either is damaged.
+    /// Returns true if `dir`, which must not change meanwhile, equals the save `id`. Ignores excluded entries
+    /// and the mtimes of directories. Returns false if either side is damaged.
     pub async fn equals(
         &self,
         id: SaveId,
@@ -37,8 +37,8 @@ impl KeyStore {
         self.compare(id, dir, exclude, progress, has_same_content).await
     }
 
-    /// Whether `dir` differs from the save, and has an entry with an earlier modification time than there.
-    /// It is false if either is damaged.
+    /// Returns true if `dir` differs from the save `id` and has an entry with an older mtime than in the
+    /// save. Returns false if either side is damaged.
     pub async fn is_newer_than(
         &self,
         id: SaveId,
@@ -60,7 +60,7 @@ impl KeyStore {
         progress: &Progress,
         test: Test,
     ) -> Result<bool> {
-        // A start may wait for this, so it must not queue behind saves.
+        // Use the download lane: a backend's start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
         let mut catalog = match self.catalog(id, &transfer).await {
             Err(FilesError::Damaged(_)) => return Ok(false),
@@ -78,7 +78,7 @@ impl KeyStore {
     }
 }
 
-/// Judges a tracker that is attached to the catalog.
+/// A comparison of a directory's tracker with the catalog to which it is attached.
 type Test = fn(&mut Tracker, &mut Catalog, &Transfer) -> Result<bool>;
 
 fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
@@ -103,6 +103,6 @@ fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Tra
             return Ok(false);
         }
     }
-    // It fails on a file whose attributes differ, since it has no content for that.
+    // `apply` fails on a file whose attributes differ, since it is given no content for that file.
     Ok(!apply(tracker, catalog, BTreeMap::new(), |_, _| Err(cancelled()))?)
 }

@@ -1,4 +1,4 @@
-//! Makes a save complete in one store from another. All copying of saves goes through here.
+//! Copies a save's missing objects from one store to another. All copying of saves uses this module.
 //!
 //! The manifest is written last, so an interrupted run leaves the store consistent and keeps its progress.
 
@@ -19,42 +19,39 @@ use holdfast_types::files::{Save, SaveId, SaveKind};
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, HashSet};
 
-/// The chunks that a save's files have in each object.
+/// A save's file chunks, grouped by object.
 type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 
-/// Where the objects come from.
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to check the chunks' hashes, which needs the listing. A replica checks whole objects itself.
+    /// Whether to verify chunk hashes, which requires the listing. Replicas verify whole objects instead.
     pub is_verified: bool,
-    /// How many objects are copied at a time.
     pub objects_at_once: usize,
 }
 
-/// A save that is complete.
+/// The result of [`KeyStore::complete`].
 #[derive(Debug, Clone)]
 pub struct Completed {
     pub save: Save,
     earlier: Vec<Save>,
-    /// What had to be read from the source.
     pub copied_objects: u64,
     pub copied_bytes: u64,
 }
 
 impl Completed {
-    /// The earlier saves that it keeps at `now_ms`, newest first. The source may lack them.
+    /// Returns the earlier saves retained at `now_ms`, newest first. The source may lack them.
     pub fn history(&self, now_ms: u64, keep_ms: u64) -> Vec<SaveId> {
         retention::kept(&self.save, &self.earlier, now_ms, keep_ms).iter().map(|(save, _)| save.id).collect()
     }
 
-    /// The deletion after which its history begins.
+    /// Returns the deletion at which this save's history begins, if any.
     pub fn deletion(&self) -> Option<Save> {
         self.earlier.iter().find(|save| save.kind == SaveKind::Delete).copied()
     }
 }
 
-/// The objects that a store must have before it takes this manifest.
+/// Returns the objects that a store must have before `manifest` is written to it.
 fn other_objects(manifest: &Manifest) -> Vec<Object> {
     if planted(Bug::ManifestBeforePacks) {
         return Vec::new();
@@ -62,7 +59,7 @@ fn other_objects(manifest: &Manifest) -> Vec<Object> {
     manifest.slots.iter().flatten().copied().filter(|it| it.name() != manifest.name()).collect()
 }
 
-/// The names and sizes of what a save needs besides its manifest.
+/// Returns the names and sizes of a save's objects, except its manifest.
 fn needs(manifest: &Manifest) -> Vec<(ObjectName, u64)> {
     let mut needed: Vec<_> = other_objects(manifest).iter().map(|it| (it.name(), it.size())).collect();
     if manifest.save.kind == SaveKind::Delete {
@@ -72,8 +69,8 @@ fn needs(manifest: &Manifest) -> Vec<(ObjectName, u64)> {
 }
 
 impl KeyStore {
-    /// Succeeds once this store could restore the save alone. `given` is the save's manifest, if the caller
-    /// has it. If neither store has a good copy of an object, the error is [`FilesError::Damaged`].
+    /// Copies objects until this store could restore the save `id` alone. `given` is its manifest, if the
+    /// caller has it. Fails with [`FilesError::Damaged`] if neither store has a good copy of an object.
     pub async fn complete(&self, id: SaveId, given: Option<Bytes>, from: Source<'_>) -> Result<Completed> {
         let (namespace, name) = self.names();
         let source = from.store.key(namespace, name);
@@ -100,7 +97,7 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Until the end, an earlier manifest could pass for the newest save of this store.
+        // Copy earlier manifests last: until the copy ends, one could be taken for the newest save.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
@@ -124,8 +121,8 @@ impl KeyStore {
         })
     }
 
-    /// Verifies a whole manifest. Returns its save, and the names and sizes of the save's other objects.
-    /// In a store that has those, writing the manifest is all that [`Self::complete`] would do.
+    /// Verifies a manifest, and returns its save and the names and sizes of the save's other objects. If a
+    /// store has those objects, [`Self::complete`] would only write the manifest.
     pub async fn needs_of(&self, id: SaveId, bytes: &Bytes) -> Result<(Completed, Vec<(ObjectName, u64)>)> {
         let manifest = self.manifest_of(id, bytes).await?;
         self.check_object(&manifest.own, bytes, &[])?;
@@ -134,8 +131,7 @@ impl KeyStore {
         Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
     }
 
-    /// The names and sizes of all objects of the save whose manifest begins with `prefix`. It reads more of
-    /// the manifest only if its summary is longer.
+    /// Returns the names and sizes of a save's objects. `prefix` caches the start of its manifest.
     pub async fn objects_of(&self, id: SaveId, prefix: &Bytes) -> Result<Vec<(ObjectName, u64)>> {
         let manifest = self.manifest_of(id, prefix).await?;
         let mut objects = needs(&manifest);
@@ -143,7 +139,7 @@ impl KeyStore {
         Ok(objects)
     }
 
-    /// Returns `None` if it is missing, damaged or cut short.
+    /// Reads a manifest, or returns `None` if it is missing, damaged or truncated.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
         // In the built-in store, reading a missing object needs all controllers; `size` needs a majority.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
@@ -154,7 +150,7 @@ impl KeyStore {
         }
     }
 
-    /// Reading the listing verifies its pages.
+    /// Returns the save's chunks by object. Reading the listing also verifies its pages.
     async fn chunks(&self, id: SaveId) -> Result<Chunks> {
         let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let (manifest, mut catalog) = self.catalog(id, &turn).await?;
@@ -197,7 +193,7 @@ impl KeyStore {
 }
 
 impl Store {
-    /// The keys besides `known` with a readable manifest in a bucket or directory. Each costs two requests.
+    /// Finds keys not in `known` with a readable manifest in a bucket or directory, at two requests per key.
     pub async fn other_keys(&self, known: impl Iterator<Item = KeyStore>) -> Result<Vec<KeyStore>> {
         let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
         let known: HashSet<String> = known.map(|key| key.folder.path()).collect();

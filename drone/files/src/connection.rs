@@ -1,7 +1,7 @@
-//! An HTTP client that knows how much of a request has been delivered.
+//! An HTTP client that measures how much of a request has been delivered.
 //!
-//! A send buffer takes megabytes at once, so only the kernel's count of acknowledged bytes shows an upload's
-//! progress. reqwest does not tell which socket a request uses, so this is built on hyper's pool.
+//! A send buffer accepts megabytes at once, so only the kernel's count of acknowledged bytes shows an
+//! upload's progress. reqwest does not expose a request's socket, so this client uses hyper's pool.
 
 use crate::link::{Delivery, Link, Meter, STALL_TIMEOUT, Turn};
 use crate::traffic::{Stall, Wait};
@@ -30,8 +30,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// With the kernel's nine probes, a dead connection ends after about 30 s. `TCP_USER_TIMEOUT` would also end
-/// an upload that waits for its turn at a controller.
+/// Detects a dead connection in about 30 s, with the kernel's nine probes. `TCP_USER_TIMEOUT` is not used,
+/// since it would also abort an upload that is queued at a controller.
 const KEEPALIVE: TcpKeepalive =
     TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(2));
 
@@ -50,7 +50,7 @@ impl MeteredClient {
         Self(Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(Dialer { tls, link }))
     }
 
-    /// Waits for the head of the response. The server may be silent for `silence_max`.
+    /// Sends `request` and waits for the response's head. Fails after `silence_max` without progress.
     pub async fn send(
         &self,
         mut request: Request<reqwest::Body>,
@@ -61,7 +61,7 @@ impl MeteredClient {
         let wait = Wait { since: Instant::now(), timeout: silence_max, upload_bytes };
         let connection = capture_connection(&mut request);
         let mut response = self.0.request(request);
-        // Declared after the response, whose drop may hand the connection to another request.
+        // Must be dropped before `response`, whose drop may hand the connection to another request.
         let mut unanswered = AbandonOnDrop(Some(connection.clone()));
         let mut meter = Meter::new(move || socket_of(&connection)?.delivery());
         match turn.watch(&mut meter, wait, &mut response).await.map_err(SendError::Stalled)? {
@@ -86,7 +86,6 @@ impl MeteredBody {
         hyper::body::Body::size_hint(&self.body).lower()
     }
 
-    /// Returns `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, SendError> {
         let wait = Wait { since: Instant::now(), timeout: STALL_TIMEOUT, upload_bytes: 0 };
         let frame = self.turn.watch(&mut self.meter, wait, self.body.frame()).await;
@@ -95,7 +94,7 @@ impl MeteredBody {
     }
 }
 
-/// Otherwise hyper and the kernel would go on sending the body of a request that nobody waits for.
+/// Aborts a cancelled request's connection, so that hyper and the kernel stop sending its body.
 struct AbandonOnDrop(Option<CaptureConnection>);
 
 impl AbandonOnDrop {
@@ -120,7 +119,6 @@ fn socket_of(connection: &CaptureConnection) -> Option<Arc<SocketState>> {
     extras.remove()
 }
 
-/// What a connection shares with its requests.
 struct SocketState {
     /// Cleared before the socket is closed.
     descriptor: Mutex<Option<RawFd>>,
@@ -156,7 +154,7 @@ impl Dialer {
     async fn dial(self, uri: Uri) -> io::Result<TokioIo<MeteredStream>> {
         let mut opening = pin!(self.open(&uri));
         let mut opened = timeout(CONNECT_TIMEOUT, &mut opening).await;
-        // A handshake queues behind our own transfers, and is lost with them.
+        // Allow more time on a congested link, where our own transfers delay or drop the handshake.
         if opened.is_err() && self.link.is_congested() {
             opened = timeout(STALL_TIMEOUT, &mut opening).await;
         }
@@ -212,7 +210,7 @@ impl Drop for MeteredStream {
     fn drop(&mut self) {
         *self.state.descriptor.lock() = None;
         if self.state.is_abandoned.load(Relaxed) {
-            // Closing then discards the send buffer.
+            // A linger time of zero makes `close` discard the send buffer.
             let _ = SockRef::from(self.stream.socket()).set_linger(Some(Duration::ZERO));
         }
     }

@@ -1,4 +1,4 @@
-//! Cuts a file into chunks, given how its last save has it. This module does no IO.
+//! Cuts a file into chunks, based on its extents in the last save. This module does no IO.
 //!
 //! A block is stored whole, or in pieces so that a small change uploads little. Pieces grow the listing, so:
 //!
@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_128;
 
 const SPLITS_MAX: usize = 16;
-/// Twice the size at which SQLite begins its log again.
+/// 8 MiB of blocks: twice the size at which SQLite restarts its write-ahead log.
 const SPLIT_BLOCKS_MAX: usize = 128;
 const PIECES_PER_BLOCK: usize = BLOCK_BYTES / PIECE_BYTES;
 const MEMO_BLOCKS_MAX: usize = 2 * SPLIT_BLOCKS_MAX;
@@ -29,17 +29,16 @@ impl Cut {
         Self { position, len: data.len() as u32, hash: hash(data) }
     }
 
-    /// The extent with the same content in the same place. `extents` are sorted.
+    /// Finds the extent with the same position and content in the sorted `extents`.
     pub fn find<'a>(&self, extents: &'a [Extent]) -> Option<&'a Extent> {
         let at = extents.binary_search_by_key(&self.position, |extent| extent.position).ok()?;
         Some(&extents[at]).filter(|extent| extent.chunk.hash == self.hash && extent.chunk.len == self.len)
     }
 }
 
-/// The pieces of the split blocks that were read last, since a database's log is read for every save.
+/// Caches the pieces of recently split blocks, since a database's log is reread for every save.
 ///
-/// A block is recognised by XXH3, which is several times as fast as BLAKE3. A program that forges a collision
-/// confuses only two of its own blocks.
+/// The cache key is XXH3, which is much faster than BLAKE3. A forged collision only hurts the forger's files.
 #[derive(Default)]
 pub(crate) struct PieceMemo(HashMap<u128, Vec<Cut>>);
 
@@ -56,12 +55,12 @@ impl PieceMemo {
 pub(crate) struct Cutter<'a> {
     pub memo: Option<&'a mut PieceMemo>,
     saved: &'a [Extent],
-    /// How many of them the blocks so far have repeated.
+    /// The number of `saved` extents that were found unchanged so far.
     repeated: usize,
     has_changed: bool,
     splits_left: usize,
     merges_left: usize,
-    /// By how many the save's extents may still grow through pieces. Absent in format 1, which has none.
+    /// How many more extents splitting may add to the save. `None` in format 1, which has no pieces.
     pub spare_extents: Option<usize>,
 }
 
@@ -74,17 +73,16 @@ impl<'a> Cutter<'a> {
         Self { memo: None, saved, repeated: 0, has_changed: false, splits_left, merges_left, spare_extents }
     }
 
-    /// For a comparison with a save of either format.
     pub fn comparing(saved: &'a [Extent]) -> Self {
         Self::new(saved, Some(0))
     }
 
-    /// Whether the blocks so far are exactly the saved content.
+    /// Returns true if the blocks cut so far equal the whole saved content.
     pub fn is_same(&self) -> bool {
         !self.has_changed && self.repeated == self.saved.len()
     }
 
-    /// Cuts a block that has more than zeros. `is_stored` says whether a chunk would need no upload.
+    /// Cuts a block that is not all zeros. `is_stored` returns true for a chunk that needs no upload.
     pub fn cut(&mut self, position: u64, data: &[u8], is_stored: impl Fn(&Hash) -> bool) -> Vec<Cut> {
         let from = &self.saved[self.saved.partition_point(|extent| extent.position < position)..];
         let saved = &from[..from.partition_point(|extent| extent.position < position + BLOCK_BYTES as u64)];

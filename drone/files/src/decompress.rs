@@ -9,12 +9,11 @@ use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
 /// Bounds the memory of decompression to 128 MiB, which is enough for `zstd --ultra -22` and `zstd --long`.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
-/// Returns the uncompressed archive, or an error that says what the input is instead. Checksums are verified
-/// only if the result is read to its end.
+/// Detects compression and returns the plain tar stream. Checksums are verified only at the stream's end.
 pub(crate) fn open_archive<'a>(from: impl Read + 'a) -> Result<Box<dyn Read + 'a>> {
     let mut from: Box<dyn Read + 'a> = Box::new(from);
     let mut start = read_up_to(&mut from, HEADER_BYTES)?;
-    // A header begins with the name of its member, which may look like any signature.
+    // Test for a tar header first: it begins with a file name, which can resemble any signature.
     let compression = if is_header(&start) { None } else { Compression::of(&start) };
     if let Some(compression) = compression {
         let compressed = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(start).chain(from));
@@ -42,7 +41,7 @@ fn read_up_to(from: impl Read, len: usize) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// One gzip member or zstd frame. It verifies its checksum at its end.
+/// The decoder of one gzip member or zstd frame. It verifies the checksum at the frame's end.
 enum Frame<R> {
     Gzip(Box<GzDecoder<R>>),
     Zstd(zstd::Decoder<'static, R>),
@@ -69,7 +68,6 @@ impl<R: BufRead> Frame<R> {
 /// Decompresses any number of frames. Zeros may follow the last, since BSD tar pads its output to a pipe.
 struct Frames<R> {
     compression: Compression,
-    /// Absent after the last one.
     frame: Option<Frame<R>>,
 }
 
@@ -93,13 +91,13 @@ impl<R: BufRead> Frames<R> {
 }
 
 impl<R: BufRead> Read for Frames<R> {
-    /// A fault of the compressed data has the kind `InvalidData`, or `UnexpectedEof`.
+    /// Reports corrupt input as `InvalidData`, and truncated input as `UnexpectedEof`.
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         self.read_on(into).map_err(|error| {
             if error.raw_os_error().is_some() || error.kind() == ErrorKind::UnexpectedEof {
                 return error;
             }
-            // The crate has only the text of the library's error.
+            // Match on the message, since the `zstd` crate exposes no error code.
             let why = if error.to_string().contains("too much memory") {
                 "its zstd window exceeds 128 MiB; import the output of `zstd -dc --long=31 FILE`".to_owned()
             } else {

@@ -1,5 +1,5 @@
-//! Tries every file operation that a program will need in its directory, so that an unsuitable file system is
-//! found before anything is stored on it. Controllers, drones and the command line share this check.
+//! Tries every file operation that a program will need in its directory, to detect an unsuitable file system
+//! before data is stored on it.
 
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;
@@ -9,10 +9,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
-/// Begins the name of the scratch directory. It stays behind if the process is killed during the check.
+/// The prefix of the scratch directory, which is left behind if the process is killed during the check.
 const SCRATCH_PREFIX: &str = ".holdfast-check-";
 
-/// The purpose of a directory, which decides what it must support besides synced writes, renames and `flock`.
+/// A directory's purpose, which determines the operations needed beyond fsync, rename and `flock`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectoryUse {
     /// RocksDB takes `fcntl` locks, and makes snapshots of hard links.
@@ -23,7 +23,6 @@ pub enum DirectoryUse {
     Drone,
 }
 
-/// The first operation that has failed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {operation} in {}: {error}", dir.display())]
 pub struct DirectoryError {
@@ -32,7 +31,7 @@ pub struct DirectoryError {
     error: io::Error,
 }
 
-/// Checks `dir` or, if it is missing, the nearest directory above it. Leaves nothing behind. Blocks on the disk.
+/// Checks `dir` or, if it is missing, its nearest existing ancestor. Blocks, and leaves no files behind.
 pub fn check_directory(dir: &Path, uses: &[DirectoryUse]) -> Result<(), DirectoryError> {
     let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
     let failed = |(operation, error)| DirectoryError { operation, dir: dir.to_owned(), error };
@@ -63,7 +62,7 @@ fn try_operations(scratch: &Path, uses: &[DirectoryUse]) -> Step<()> {
     step("replace a file by renaming another", fs::rename(&aside, &path))?;
     let directory = step("open a directory", File::open(&new))?;
     step("sync a directory", directory.sync_all())?;
-    // NFS implements both kinds of lock as one, so the first is released before the second is taken.
+    // Release the `flock` before taking the `fcntl` lock, since they conflict on NFS.
     step("lock a file", flock(&file, FlockOperation::NonBlockingLockExclusive))?;
     step("unlock a file", flock(&file, FlockOperation::Unlock))?;
 
@@ -73,7 +72,7 @@ fn try_operations(scratch: &Path, uses: &[DirectoryUse]) -> Step<()> {
             DirectoryUse::Controller => {
                 step("lock a file", fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive))?;
                 match link() {
-                    // RocksDB copies the file after these two errors, and after no other.
+                    // RocksDB falls back to copying the file after these two errors only.
                     Err(error)
                         if matches!(Errno::from_io_error(&error), Some(Errno::NOTSUP | Errno::XDEV)) => {}
                     linked => step("make a hard link, which a controller's snapshots need,", linked)?,
@@ -81,7 +80,7 @@ fn try_operations(scratch: &Path, uses: &[DirectoryUse]) -> Step<()> {
             }
             DirectoryUse::BuiltInStore => step("make a hard link, which the built-in store needs,", link())?,
             DirectoryUse::Drone => {
-                // The directory's own path may be too long for a socket address.
+                // Bind through `/proc`: the directory's path may be too long for a socket address.
                 let socket = format!("/proc/self/fd/{}/socket", directory.as_raw_fd());
                 step("create a Unix socket, which a drone needs,", UnixListener::bind(socket))?;
             }

@@ -16,9 +16,9 @@ use std::path::Path;
 pub(crate) const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 const ALWAYS: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
-/// Starts to write a file's pages to the disk, and does not wait. The file's next sync reports any error.
+/// Starts writeback of a file's dirty pages without waiting. The file's next sync reports any error.
 pub fn begin_writeback(file: &File) {
-    // SAFETY: it takes no pointer, and the descriptor is open.
+    // SAFETY: `sync_file_range` takes no pointer, and the descriptor is open.
     unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
@@ -29,7 +29,7 @@ pub(crate) fn open_root(dir: &Path) -> rustix::io::Result<OwnedFd> {
 /// Opens an existing entry of `dir`. Fails with `EXDEV` if it is a mount point.
 pub(crate) fn open_in(dir: impl AsFd, name: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
     match fs::openat2(&dir, name, flags | ALWAYS, Mode::empty(), ResolveFlags::NO_XDEV) {
-        // Linux before 5.6 and some seccomp filters refuse `openat2`. Device numbers miss only bind mounts.
+        // Without `openat2` (Linux < 5.6, or seccomp), compare device numbers. This misses bind mounts.
         Err(Errno::NOSYS | Errno::PERM) => {
             let opened = fs::openat(&dir, name, flags | ALWAYS, Mode::empty())?;
             let stat = fs::fstat(&opened)?;
@@ -40,7 +40,7 @@ pub(crate) fn open_in(dir: impl AsFd, name: &[u8], flags: OFlags) -> rustix::io:
     }
 }
 
-/// Pins an entry without opening it, which is safe for devices and FIFOs. `None` for a mount point.
+/// Opens an entry with `O_PATH`, which is safe for devices and FIFOs. Returns `None` for a mount point.
 pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(OwnedFd, Stat)>> {
     match open_in(dir, name, OFlags::PATH) {
         Ok(pinned) => fs::fstat(&pinned).map(|stat| Some((pinned, stat))),
@@ -49,7 +49,7 @@ pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<
     }
 }
 
-/// Opens a regular file for reading. Returns `None`, without blocking, if something else has replaced it.
+/// Opens a regular file for reading. Returns `None`, without blocking, for any other type of file.
 pub(crate) fn open_file(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(File, Stat)>> {
     let file = open_in(dir, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
     let stat = fs::fstat(&file)?;
@@ -66,14 +66,14 @@ pub(crate) fn read_blocks(
 ) -> Result<()> {
     let Range { start: mut position, end } = range;
     let mut buffer = vec![0; end.saturating_sub(position).min(BLOCK_BYTES as u64) as usize];
-    // Seeking pays only where a hole is likely: at the start of a long file, and after a block of zeros.
+    // Seek past holes only where they are likely: at the start of a long file, and after a zero block.
     let mut seek = end > BLOCK_BYTES as u64;
     while position < end {
         if std::mem::take(&mut seek) {
             position = match fs::seek(file, SeekFrom::Data(position)) {
                 Ok(data) => data - data % BLOCK_BYTES as u64,
                 Err(Errno::NXIO) => break,
-                // The file system cannot find holes, so they are read.
+                // The file system does not support `SEEK_DATA`, so read the holes too.
                 Err(_) => position,
             };
             continue;
@@ -105,7 +105,7 @@ pub(crate) fn names(dir: impl AsFd) -> rustix::io::Result<impl Iterator<Item = r
     Ok(names.filter(|name| !matches!(name, Ok(name) if matches!(name.to_bytes(), b"." | b".."))))
 }
 
-/// Escapes the path, since the untrusted program chose it and the message goes to logs and terminals.
+/// Builds a disk error. The path is untrusted and reaches logs and terminals, so it is escaped.
 pub(crate) fn disk_error(verb: &str, root: &Path, path: &[u8], error: impl Into<io::Error>) -> FilesError {
     FilesError::Disk(format!("cannot {verb} {} in {}: {}", shown(path), root.display(), error.into()))
 }
@@ -151,7 +151,7 @@ fn walk(
     mut visit: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<bool>,
     mut leave: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<()>,
 ) -> io::Result<()> {
-    // The directories that remain. One that has been entered has the inode of its parent.
+    // The directories still to walk. An entered directory also records its parent's inode.
     let mut stack: Vec<(CString, Option<Inode>)> = Vec::new();
     loop {
         for name in names(&dir)? {
@@ -173,9 +173,9 @@ fn walk(
     }
 }
 
-/// Gives `dir` and all entries of its owner to `uid` and `gid`, unless `uid` is 0 or owns `dir`. Blocks.
+/// Chowns `dir`, and the entries with the same owner, to `uid` and `gid`, unless `uid` is 0 or owns `dir`.
 ///
-/// Follows no link. `dir` itself is last, so a call that was interrupted can be repeated.
+/// Blocks, and follows no link. `dir` itself is changed last, so an interrupted call can be retried.
 pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let root = open_root(dir)?;
     let previous = fs::fstat(&root)?.st_uid;
@@ -185,8 +185,8 @@ pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     give_entries(root, uid, gid, |owner| owner == previous)
 }
 
-/// Gives every entry of another owner to `uid` and `gid`. Never call it on a directory that a backend has
-/// used, which could contain hard links to other users' files.
+/// Chowns every entry that `uid` does not own to `uid` and `gid`. Never call this on a directory that a
+/// backend has used, which could contain hard links to other users' files.
 pub fn hand_over_all(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     give_entries(open_root(dir)?, uid, gid, |owner| owner != uid)
 }
@@ -209,17 +209,15 @@ fn give_entries(root: OwnedFd, uid: u32, gid: u32, is_given: impl Fn(u32) -> boo
     Ok(())
 }
 
-/// Removes `dir` recursively, whatever its depth and modes. Blocks, follows no link, and fails at a mount.
-///
-/// A `dir` that does not exist is not an error.
+/// Removes `dir`, if it exists, whatever its depth and modes. Blocks, follows no link, and fails at a mount.
 pub fn remove_tree(dir: &Path) -> io::Result<()> {
     let is_root = rustix::process::geteuid().is_root();
-    // Removes an entry, unless it is a directory, which it makes accessible instead.
+    // Unlinks a non-directory. For a directory, makes it accessible and returns true.
     let unlink = |dir: BorrowedFd<'_>, name: &[u8]| match fs::unlinkat(dir, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => Ok(false),
         Err(Errno::ISDIR) => {
-            // `chmod` would follow a link that was swapped in, so root, which does not need it, never calls it. If it fails, then
-            // the directory is another user's, and may be accessible all the same.
+            // Root skips `chmod`, which it does not need and which would follow a swapped-in link. Errors are
+            // ignored, since another user's directory may be accessible anyway.
             if !is_root {
                 let _ = fs::chmodat(dir, name, Mode::RWXU, AtFlags::empty());
             }

@@ -1,7 +1,7 @@
 //! Turns a save into a directory: first the entries, then the blocks in parallel, then the attributes.
 //!
-//! The root is ours alone until the very last step, and every entry is created exclusively. So a name always means what this module
-//! created under it.
+//! The root stays private (mode 0700) until the last step, and every entry is created exclusively, so no
+//! other program can replace an entry during the download.
 
 use crate::budget::{DOWNLOADS, Transfer, blocking, yielding};
 use crate::checkout::{CHECKOUT_TREE, EarlierCheckout, write_listing};
@@ -26,7 +26,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The most requests of one download at once. The budget allows fewer if they are whole packs.
+/// The limit on a download's concurrent requests. For whole packs, the memory budget allows fewer.
 const REQUESTS_MAX: usize = 16;
 
 impl KeyStore {
@@ -39,8 +39,8 @@ impl KeyStore {
         self.write_tree(listed, dir, None, transfer).await
     }
 
-    /// Like [`Self::download`], into [`CHECKOUT_TREE`] of the empty directory `dir`. It reads from the store
-    /// only what the `earlier` checkout lacks. The two then share files, so neither may be written to.
+    /// Like [`Self::download`], but into [`CHECKOUT_TREE`] of the empty directory `dir`, and reusing data
+    /// from the `earlier` checkout. The two checkouts then share files, so neither may be written to.
     pub async fn check_out(
         &self,
         id: SaveId,
@@ -104,7 +104,7 @@ impl KeyStore {
         });
         // Without the box, the compiler cannot prove that this future is `Send`.
         written.boxed().await?;
-        // Children come before their directory, which may become inaccessible.
+        // Go in reverse, so that children come before a directory whose mode may block access.
         blocking(move || {
             target.each_entry((0..target.tree.entries.len() as u32).rev(), Target::set_attributes)
         })
@@ -116,7 +116,7 @@ struct Target {
     key: KeyStore,
     path: PathBuf,
     root: OwnedFd,
-    /// Once the entries exist, its extents are those to be downloaded, sorted by location.
+    /// The save's tree. Once the entries exist, it has only the extents to download, sorted by location.
     tree: Tree,
     first_entries: Vec<Option<u32>>,
     transfer: Arc<Transfer>,
@@ -165,7 +165,7 @@ impl Target {
         }
     }
 
-    /// Creates all entries with the content that `earlier` has, and returns the extents that are missing.
+    /// Creates all entries, reusing content from `earlier`. Returns the extents still to download.
     fn create_from(&self, earlier: &EarlierCheckout) -> Result<Vec<FileExtent>> {
         let tree = &self.tree;
         let mut earlier = earlier.reader();
@@ -235,18 +235,18 @@ impl Target {
         let time = Timespec { tv_sec: node.mtime_seconds, tv_nsec: node.mtime_nanos.into() };
         let times = Timestamps { last_access: time, last_modification: time };
         fs::utimensat(dir, name_or_dot, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-        // `chmod` follows a symbolic link, which has no mode of its own.
+        // Skip symbolic links: they have no mode, and `chmod` would follow them.
         if node.kind != Kind::Symlink {
             let set = |mode| fs::chmodat(dir, name_or_dot, mode, AtFlags::empty());
             let mode = Mode::from_raw_mode(node.mode);
-            // systemd's `RestrictSUIDSGID=` refuses the bit on directories too.
+            // Retry without setgid, which systemd's `RestrictSUIDSGID=` refuses on directories too.
             set(mode)
                 .or_else(|error| if error == Errno::PERM { set(mode - Mode::SGID) } else { Err(error) })?;
         }
         let uid = Some(Uid::from_raw(node.uid));
         let gid = Some(Gid::from_raw(node.gid));
         match fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH) {
-            // This process is not root, or its user namespace lacks that owner. The entry stays its own.
+            // Keep the current owner if this process is not root, or its user namespace lacks the id.
             Err(Errno::PERM | Errno::INVAL) => Ok(()),
             result => result,
         }

@@ -1,5 +1,3 @@
-//! The result of an operation on saved files.
-
 pub use holdfast_types::files::FilesError;
 
 pub(crate) type Result<T, E = FilesError> = std::result::Result<T, E>;

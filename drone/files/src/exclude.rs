@@ -1,17 +1,14 @@
-//! The paths that a key's saves leave out.
-
 use crate::error::{FilesError, Result};
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-/// The patterns of `files.exclude`. The default excludes nothing.
+/// The paths that saves leave out: `files.exclude`, in `.gitignore` syntax. The default excludes nothing.
 #[derive(Debug, Clone, Default)]
 pub struct Exclude(Option<Arc<Gitignore>>);
 
 impl Exclude {
-    /// Each pattern is a line as in `.gitignore`.
     pub fn new(patterns: &[String]) -> Result<Self> {
         if patterns.is_empty() {
             return Ok(Self::default());
@@ -28,7 +25,7 @@ impl Exclude {
         self.0.is_none()
     }
 
-    /// `dir_path` begins with `.`, and must not be excluded itself.
+    /// Returns true if `name` is excluded. `dir_path` begins with `.`, and must not be excluded itself.
     pub(crate) fn matches(&self, dir_path: &[u8], name: &[u8], is_directory: bool) -> bool {
         self.0.as_ref().is_some_and(|patterns| {
             patterns.matched(OsStr::from_bytes(&[dir_path, name].join(&b'/')), is_directory).is_ignore()

@@ -1,4 +1,4 @@
-//! Writes a save as a tar archive in the pax format, with GNU's sparse format 1.0 for files that have holes.
+//! Exports a save as a pax tar archive, using GNU's sparse format 1.0 for files with holes.
 
 use crate::budget::{DOWNLOADS, Transfer, blocking, cancelled};
 use crate::chunk::{BLOCK_BYTES, Chunk, PACK_BYTES, Slots, ZEROS};
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {
-    /// Writes a save to `to` as a tar archive, verifying every byte. After an error it has no end marker.
+    /// Writes a save to `to` as a tar archive, verifying every byte. A failed export has no end marker.
     pub async fn export(
         &self,
         id: SaveId,
@@ -34,7 +34,7 @@ impl KeyStore {
         let ordered = tree.clone();
         let order = Arc::new(blocking(move || Ok(archive_order(&ordered))).await?);
 
-        // Both sides go through the blocks in the same order, so the queue carries only their data.
+        // The reader and the writer visit blocks in the same order, so the channel carries only data.
         let (sender, receiver) = mpsc::channel(PACK_BYTES / BLOCK_BYTES);
         let write = blocking({
             let tree = tree.clone();
@@ -60,7 +60,7 @@ impl KeyStore {
             }
             self.send_chunks(&manifest.slots, &batch, &sender, &transfer).await
         };
-        // If the store fails, the writer fails too for want of data, so the store's error comes first.
+        // Prefer the reader's error: when the store fails, the writer also fails, for lack of data.
         let (read, written) = tokio::select! {
             both = futures::future::join(read, write) => both,
             never = self.hold(id) => match never {},
@@ -71,12 +71,11 @@ impl KeyStore {
         }
     }
 
-    /// Shows the store that the save is still being read, however long its reader pauses, and also after
-    /// the controllers have restarted. It runs until it is dropped.
+    /// Keeps `save` from being collected, by reading its manifest periodically until the future is dropped.
     pub async fn hold(&self, save: SaveId) -> ! {
         loop {
             tokio::time::sleep(HOLD_INTERVAL).await;
-            // A lasting failure shows in the reader's own requests.
+            // Ignore errors: a lasting failure also fails the caller's own requests.
             let _ = self.get(ObjectName { save, part: 0 }, Some(0..1)).await;
         }
     }
@@ -88,7 +87,7 @@ impl KeyStore {
         to: &mpsc::Sender<Vec<u8>>,
         transfer: &Transfer,
     ) -> Result<()> {
-        // This covers the batch, the requests, and the previous batch in the queue.
+        // Reserve memory for this batch, its requests, and the previous batch in the channel.
         let _permit = transfer.reserve(2 * PACK_BYTES + REQUESTS_MAX * COPIED_SPAN_BYTES_MAX).await?;
         for data in self.read_chunks(batch, slots, None, transfer).await? {
             to.send(data).await.map_err(|_| cancelled())?;
@@ -97,8 +96,8 @@ impl KeyStore {
     }
 }
 
-/// Each entry with the first entry of its node. A directory's entries are not interrupted by others, since tar sets a directory's
-/// time and mode as soon as it meets an entry outside it.
+/// Returns (entry, first entry of its node) in archive order. Each directory's entries are contiguous, since
+/// tar sets a directory's time and mode as soon as it meets an entry outside it.
 fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
     let mut by_parent: Vec<u32> = (1..tree.entries.len() as u32).collect();
     by_parent.sort_by_key(|&entry| tree.parent(entry));
@@ -119,7 +118,7 @@ fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
     order
 }
 
-/// The extents that follow an entry in the archive. A hard link to an earlier entry has none.
+/// Returns the extents to write after an entry's header. A hard link to an earlier entry has none.
 fn extents_of(tree: &Tree, entry: u32, first: u32) -> &[FileExtent] {
     if entry == first { tree.extents_of(tree.entries[entry as usize].node) } else { &[] }
 }
@@ -150,7 +149,7 @@ fn write_archive(
     to.write_all(&ZEROS[..1024]).and_then(|()| to.flush()).map_err(failed)
 }
 
-/// Writes all that comes before an entry's data.
+/// Writes an entry's pax records, header and sparse map.
 fn write_head(
     tree: &Tree,
     entry: u32,
@@ -175,7 +174,7 @@ fn write_head(
         records.extend([record("GNU.sparse.major", b"1"), record("GNU.sparse.minor", b"0")].concat());
         records.extend(record("GNU.sparse.name", &path));
         records.extend(record("GNU.sparse.realsize", node.size.to_string().as_bytes()));
-        // A tar without sparse support must not unpack the map and data under the real name.
+        // Use a placeholder, so that a tar without sparse support can't unpack garbage under the real name.
         name = b"./GNUSparseFile";
         map = sparse_map(extents, node.size);
     }
@@ -208,7 +207,7 @@ fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
     header
 }
 
-/// The number of segments, then each one's offset and length. The last is empty, and sets the file's size.
+/// Builds the sparse map: a count, then each segment's offset and length. An empty last one sets the size.
 fn sparse_map(extents: &[FileExtent], size: u64) -> Vec<u8> {
     let runs = extents.chunk_by(|a, b| a.extent.end() == b.extent.position);
     let mut map = format!("{}\n", runs.clone().count() + 1).into_bytes();
@@ -220,7 +219,7 @@ fn sparse_map(extents: &[FileExtent], size: u64) -> Vec<u8> {
     map
 }
 
-/// A pax record begins with its own length in decimal, which counts those digits too.
+/// Formats a pax record. It begins with its own length in decimal, which counts those digits too.
 fn record(key: &str, value: &[u8]) -> Vec<u8> {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.ilog10() as usize + 1;

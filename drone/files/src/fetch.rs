@@ -15,9 +15,9 @@ use holdfast_types::files::SaveId;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-/// The longest read whose chunks are copied into another buffer. The budget covers only that buffer.
+/// The longest read whose chunks are copied into another buffer. Only that buffer is budgeted.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
-/// The most such reads of one transfer at once.
+/// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
 /// Bounds the memory and requests that a forged listing can cost. Real leaves average a kilobyte or more.
 const PAGES_MAX: usize = 100_000;
@@ -25,18 +25,18 @@ const PAGES_MAX: usize = 100_000;
 /// The first bytes of a manifest object, with their share of the budget.
 pub(crate) type Prefix = Option<(Bytes, Permit)>;
 
-/// Pages that need not be read from the store, by their verified hashes.
+/// A cache of verified listing pages, by hash.
 pub(crate) type KnownPages = HashMap<Hash, Vec<u8>>;
 
-/// A listing whose hashes match.
+/// A listing whose hashes have been verified.
 pub(crate) enum Fetched {
     Whole(Bytes),
     Paged(Pages),
 }
 
 impl KeyStore {
-    /// Reads a save's summary and its listing. What lies within the manifest's first `prefix_bytes` takes no
-    /// further request. A long prefix is not waited for, since most manifests are short.
+    /// Reads a save's summary and listing. The first request fetches `prefix_bytes` of the manifest, or less
+    /// if that much buffer memory is not free at once, since most manifests are short.
     pub(crate) async fn listing(
         &self,
         id: SaveId,
@@ -46,7 +46,7 @@ impl KeyStore {
         self.listing_with(KnownPages::new(), id, prefix_bytes, transfer).await
     }
 
-    /// As [`Self::listing`], but reads only the pages that are not `local`.
+    /// Like [`Self::listing`], but fetches only the pages that are not in `local`.
     pub(crate) async fn listing_with(
         &self,
         mut local: KnownPages,
@@ -155,8 +155,8 @@ impl KeyStore {
         tree.map_err(|why| self.damaged(manifest.name(), why))
     }
 
-    /// Reads valid chunks in the order of the store, with few requests, and returns their contents in the
-    /// given order. `known` is the beginning of one object.
+    /// Fetches validated chunks with few requests, and returns their contents in the order of `chunks`.
+    /// `known` is the already fetched start of one object.
     pub(crate) async fn read_chunks(
         &self,
         chunks: &[Chunk],
@@ -193,7 +193,7 @@ impl KeyStore {
         Ok(bytes)
     }
 
-    /// Finds one of a span's chunks in the span's `bytes`, and returns its content.
+    /// Extracts `chunk` from the span's `bytes`, and returns its verified content.
     pub(crate) fn verified<'a>(&self, chunk: &Chunk, span: &Span, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let start = span.object.start as usize + chunk.offset as usize - span.bytes.start;
         let data =
@@ -202,7 +202,7 @@ impl KeyStore {
     }
 }
 
-/// Waits for memory for `bytes` of a listing, and returns the prefix, which is dropped if it has to wait.
+/// Reserves memory for `bytes` of a listing and returns the prefix, which is dropped before any wait.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

@@ -1,6 +1,6 @@
-//! Recognises a file by its first bytes, so that an import can decompress it or say what it is. No IO.
+//! Detects a file's type from its first bytes, so that an import can decompress or reject it. No IO.
 
-/// So many bytes of a file are examined. A Btrfs image has only zeros in its first 64 KiB.
+/// How many bytes of a file are examined. A Btrfs image has only zeros in its first 64 KiB.
 pub(crate) const SIGNATURES_BYTES: usize = 68 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ impl Compression {
     pub fn of(start: &[u8]) -> Option<Self> {
         match start {
             [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            // The second is a skippable frame, with which `pzstd` begins.
+            // The second pattern is a skippable frame, with which the output of `pzstd` begins.
             [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => Some(Self::Zstd),
             _ => None,
         }
@@ -30,7 +30,7 @@ impl Compression {
 const ARCHIVE: &str = "put it in a directory, and import the output of `tar -C DIRECTORY -c .`";
 const MOUNT: &str = "mount it, and import the output of `tar -C DIRECTORY -c .`";
 
-/// The offset and the bytes of a signature, what has it, and what to do with that. The first match counts.
+/// Known signatures as (offset, magic bytes, description, advice). The first match wins.
 const SIGNATURES: [(usize, &[u8], &str, &str); 9] = [
     (0, b"\xfd7zXZ\0", "compressed with xz", "import the output of `xz -dc FILE`"),
     (0, b"BZh", "compressed with bzip2", "import the output of `bzip2 -dc FILE`"),
@@ -48,7 +48,7 @@ const SIGNATURES: [(usize, &[u8], &str, &str); 9] = [
     (510, b"\x55\xaa", "a disk image with a boot sector", MOUNT),
 ];
 
-/// The type of a file without a tar header, and advice for it. `start` is its first [`SIGNATURES_BYTES`].
+/// Returns a description and advice for a non-tar file, given its first [`SIGNATURES_BYTES`].
 pub(crate) fn describe(start: &[u8]) -> (&'static str, &'static str) {
     let has = |at: usize, bytes: &[u8]| start.get(at..).is_some_and(|rest| rest.starts_with(bytes));
     if let Some(&(_, _, what, remedy)) = SIGNATURES.iter().find(|(at, bytes, ..)| has(*at, bytes)) {

@@ -1,4 +1,4 @@
-//! Turns a catalog into a manifest's content, after moving chunks out of the objects to drop. Blocks.
+//! Compacts a catalog's objects, and turns the catalog into a manifest's content. Blocks.
 
 use crate::budget::cancelled;
 use crate::catalog::{Catalog, Inventory, ROOT_ID, SavedId, build_tree};
@@ -18,17 +18,17 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use tokio_util::task::AbortOnDropHandle;
 
-/// What a manifest holds besides its key and its saves.
+/// The parts of a manifest other than its key and its list of saves.
 pub(crate) struct Content {
     pub listing: NewListing,
     pub tail: Option<Pack>,
-    /// The slot that stands for the manifest in the inventory, if it has a tail.
+    /// The manifest's own slot in the inventory, if it has a tail.
     pub tail_slot: Option<u32>,
     pub bytes: u64,
     pub files: u64,
 }
 
-/// `dir` has the catalog's files, or had them a moment ago.
+/// Compacts and encodes `catalog`. Moved chunks are read from `dir` if it still has them.
 pub(crate) fn finish(
     key: &KeyStore,
     new: &NewSave,
@@ -50,7 +50,7 @@ pub(crate) fn finish(
     finish_pages(catalog, packer)
 }
 
-/// Writes format 2, and moves no chunk.
+/// Encodes the listing in format 2, without compaction.
 pub(crate) fn finish_pages(catalog: &mut Catalog, packer: &mut Packer) -> Result<Content> {
     let index = catalog.write_pages(|inventory, page| packer.store(inventory, hash(page), page))?;
     catalog.inventory.sweep();
@@ -65,7 +65,7 @@ pub(crate) fn finish_pages(catalog: &mut Catalog, packer: &mut Packer) -> Result
     Ok(Content { listing, tail, tail_slot, bytes: catalog.totals.data_bytes, files: catalog.totals.entries })
 }
 
-/// Writes format 1.
+/// Encodes the listing in format 1.
 pub(crate) fn finish_tree(tree: Tree, inventory: &Inventory, packer: &mut Packer) -> Result<Content> {
     let (tail, tail_slot) = packer.take_pack().unzip();
     let mut slots: Vec<Option<Object>> = inventory.objects();
@@ -78,7 +78,7 @@ pub(crate) fn finish_tree(tree: Tree, inventory: &Inventory, packer: &mut Packer
     Ok(Content { listing: NewListing::Whole { objects, tree }, tail, tail_slot, bytes, files })
 }
 
-/// Stores the chunks of leaving objects again, from the directory if it still has them, else from the store.
+/// Repacks the chunks of objects being dropped, reading them from `dir` if possible, or from the store.
 fn move_chunks(key: &KeyStore, dir: &Path, catalog: &mut Catalog, packer: &mut Packer) -> Result<()> {
     let ids = catalog.evacuate()?;
     let mut missing: Vec<Chunk> = Vec::new();
@@ -123,7 +123,7 @@ fn move_chunks(key: &KeyStore, dir: &Path, catalog: &mut Catalog, packer: &mut P
     Ok(())
 }
 
-/// Opens what has a saved file's path now, which may be any file.
+/// Opens the file that is currently at a saved file's path. The caller must verify its content.
 fn open_saved(dir: &Path, catalog: &mut Catalog, mut id: SavedId) -> Option<File> {
     let mut names = Vec::new();
     while id != ROOT_ID && names.len() <= DEPTH_MAX {
@@ -134,7 +134,7 @@ fn open_saved(dir: &Path, catalog: &mut Catalog, mut id: SavedId) -> Option<File
     let (name, above) = names.split_first()?;
     let dir =
         above.iter().rev().try_fold(open_root(dir).ok()?, |dir, name| open_in(dir, name, DIRECTORY)).ok()?;
-    // Opening a device can have effects.
+    // Check the type first, since opening a device can have side effects.
     crate::disk::inspect(&dir, name).ok()?.filter(|(_, stat)| crate::disk::file_type(stat).is_file())?;
     open_file(dir, name).ok()?.map(|(file, _)| file)
 }

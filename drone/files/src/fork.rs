@@ -1,8 +1,7 @@
 //! Forks a save to another key of the same store.
 //!
-//! Every object that the save needs becomes a pack of the new save, with the same bytes and in the same slot,
-//! so the listing needs no change. The two keys share no name afterwards, and each is collected and deleted
-//! by itself.
+//! Each object of the source save becomes a pack of the new save, with the same bytes and slot, so the
+//! listing is unchanged. The keys share no object name afterwards, so each is collected independently.
 
 use crate::chunk::Object;
 use crate::error::Result;
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
 
-/// Objects in memory at a time, in a store that cannot link them.
+/// The limit on concurrent copies, in a store that cannot link objects.
 const OBJECTS_AT_ONCE: usize = 4;
 
 impl KeyStore {
@@ -30,7 +29,7 @@ impl KeyStore {
     ) -> Result<Option<Save>> {
         if !is_checked && let Some(largest) = self.largest().await? {
             if largest.kind != SaveKind::Delete {
-                // It may be that of an earlier attempt under the same lock.
+                // A save of the same generation is the result of an earlier attempt at this fork.
                 return Ok((largest.id.generation == new.id.generation).then_some(largest));
             }
             new.parent = new.parent.max(Some(largest.id));
@@ -39,7 +38,7 @@ impl KeyStore {
         let mut slots: Vec<Option<Object>> = Vec::new();
         let mut copies: Vec<(Object, ObjectName)> = Vec::new();
         for (part, slot) in (1u32..).zip(manifest.slots.iter().copied()) {
-            // Only the source's own manifest can be without chunks.
+            // Skip the source's manifest if it holds no chunks. No other object can be empty.
             let object = slot.filter(|object| object.len > 0 || object.name() != manifest.name());
             slots.push(object.map(|object| Object { save: new.id, part, ..object }));
             copies.extend(object.map(|object| (object, ObjectName { save: new.id, part })));
@@ -67,7 +66,7 @@ impl KeyStore {
             futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        // No backend has owned an archive's files yet, and that holds for their copy too.
+        // Keep the mark of an imported archive: no backend has owned the fork's files either.
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))

@@ -24,7 +24,7 @@ struct StoredBlock {
     offset: u32,
 }
 
-/// The result has still to be validated.
+/// Decodes a tree, which the caller must still validate.
 pub(crate) fn decode_tree(bytes: &[u8]) -> Option<Tree> {
     let StoredTree { nodes, entries, names, blocks } = decode::<_, TREE_BYTES_MAX>(bytes)?;
     let (nodes, targets): (Vec<Node>, _) = nodes.into_iter().unzip();
@@ -37,7 +37,7 @@ pub(crate) fn decode_tree(bytes: &[u8]) -> Option<Tree> {
     Some(Tree { extents: extents.collect::<Option<_>>()?, nodes, targets, entries, names })
 }
 
-/// Returns the objects that the tree needs besides its tail, which is in the one empty slot that it uses.
+/// Encodes `tree`, and lists the objects that it needs besides its tail, whose slot is empty.
 pub(crate) fn encode_tree(tree: Tree, slots: &Slots) -> Result<(Vec<Object>, Bytes)> {
     let Tree { nodes, targets, entries, names, extents } = tree;
     let is_block = |FileExtent { node, extent: Extent { position, chunk } }: &FileExtent| {

@@ -1,26 +1,25 @@
-//! Hedges a request that has neither a response nor progress, since S3 ignores some requests and serves the
-//! next at once.
+//! Hedges stalled requests, since S3 sometimes ignores a request but serves a duplicate at once.
 //!
-//! The first attempt goes on, because the link may be what is slow, so any request may arrive twice. Its
-//! failure ends the hedging and is left to [`crate::retry`]. Hedging is part of the transport because only
-//! there a missing response differs from a long download.
+//! The first attempt continues, because the link may just be slow, so any request may arrive twice. If the
+//! first attempt fails, hedging ends and [`crate::retry`] takes over. Hedging is in the transport because
+//! only that layer can tell a missing response from a long download.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-/// As AWS advises for small requests.
+/// The minimum wait before a hedge, as AWS advises for small requests.
 const WAIT_MIN: Duration = Duration::from_secs(2);
-/// How long after its last progress a request that is late counts as stalled, at most.
+/// The longest that an overdue request may go without progress before it counts as stalled.
 const QUIET_MAX: Duration = Duration::from_secs(10);
-/// From this size on, an upload shows the link's rate, and repeating it takes a noticeable share of the link.
+/// Uploads of at least this size are used to estimate the link's rate, and their hedges are limited.
 const LARGE_BYTES: u64 = 256 << 10;
 const LARGE_HEDGES_MAX: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct Hedges {
-    /// How slow recent large uploads were. It rises at once and falls gradually.
+    /// The estimated slowness of large uploads. It rises at once and falls gradually.
     nanos_per_byte: AtomicU64,
     large: Semaphore,
 }
@@ -32,8 +31,8 @@ impl Default for Hedges {
 }
 
 impl Hedges {
-    /// Returns the first attempt's result, or a hedge's that comes sooner and `is_good`. Each uploads
-    /// `bytes`. `quiet_since` tells when any of them has last made progress.
+    /// Returns the first attempt's result, or an earlier result of a hedge that `is_good`. Each attempt
+    /// uploads `bytes`. `quiet_since` returns the time of the last progress of any attempt.
     pub async fn send<T, F: Future<Output = T>>(
         &self,
         bytes: u64,
@@ -54,7 +53,7 @@ impl Hedges {
             let began = Instant::now();
             stalled(began, wait, &quiet_since).await;
             let _permit = if bytes >= LARGE_BYTES { self.large.acquire().await.ok() } else { None };
-            // It may have resumed during the wait for the permit.
+            // Check again: the request may have resumed during the wait for the permit.
             stalled(began, wait, &quiet_since).await;
             loop {
                 wait = wait.saturating_mul(2);
@@ -88,7 +87,7 @@ impl Hedges {
     }
 }
 
-/// Resolves once an attempt has had its `wait` and makes no progress.
+/// Resolves once `wait` has passed since `began` and the request has stopped making progress.
 async fn stalled(began: Instant, wait: Duration, quiet_since: &impl Fn() -> Instant) {
     let mut due = began + wait;
     loop {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// Takes the manifest of one save in place of the store. See [`crate::KeyStore::holding`].
+/// Buffers one save's manifest instead of writing it to the store. See [`crate::KeyStore::holding`].
 #[derive(Debug)]
 pub struct HeldManifest(Mutex<Hold>);
 
@@ -22,7 +22,7 @@ impl HeldManifest {
         Self(Mutex::new(Hold::Open { bytes_max }))
     }
 
-    /// Returns the manifest if the store has not got it. The save exists only once the caller has sent it.
+    /// Returns the manifest if it was buffered. The save exists only once the caller has sent it.
     pub fn take(&self) -> Option<Vec<u8>> {
         match std::mem::replace(&mut *self.0.lock(), Hold::Closed) {
             Hold::Filled(manifest) => Some(manifest),
@@ -34,7 +34,7 @@ impl HeldManifest {
         *self.0.lock() = Hold::Closed;
     }
 
-    /// Returns the manifest's size if it is now held.
+    /// Buffers the manifest and returns its size, unless it is too large or the save has packs.
     pub(crate) fn offer(&self, pieces: &[Bytes]) -> Option<usize> {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         let mut hold = self.0.lock();

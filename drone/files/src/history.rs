@@ -1,8 +1,8 @@
-//! Which saves of a key the store has.
+//! Finds a key's saves in the store.
 //!
-//! Each manifest lists the earlier saves that it keeps. If it is damaged or missing, the list of the newest
-//! readable manifest before it stands in. That never reaches past a deletion, which therefore has a second
-//! object, its *marker*. The fallback only offers saves: a key goes back to one only if an operator names it.
+//! Each manifest lists the earlier saves that it retains. If it is damaged or missing, the list of the newest
+//! readable manifest before it is used. This fallback must not cross a deletion, so a deletion has a second
+//! object, its *marker*. A key only goes back to a save found this way if an operator names it.
 
 use crate::error::{FilesError, Result};
 use crate::objects::ObjectName;
@@ -18,25 +18,26 @@ pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
     ObjectName { save, part: u32::MAX }
 }
 
-/// The saves whose manifest or marker is in a listing. A manifest may be there only for its blocks.
+/// Returns the saves with a manifest or marker in `listing`. Some manifests remain only for their blocks.
 pub(crate) fn saves_in(listing: &[(ObjectName, u64)]) -> BTreeSet<SaveId> {
     let objects = listing.iter().map(|(object, _)| *object);
     objects.filter(|it| it.part == 0 || *it == deletion_marker(it.save)).map(|it| it.save).collect()
 }
 
-/// The deletion with this id, if a sorted listing has its marker.
+/// Returns the deletion `id` if the sorted `listing` contains its marker.
 pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Option<Save> {
     listing.binary_search_by_key(&deletion_marker(id), |(object, _)| *object).ok()?;
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Whether `older` is a late upload from a home that `next` gave up. A resume has the time of its source.
+/// Returns true if `older` is a late upload by a home that the resume `next` abandoned. A resume has the time
+/// of its source.
 fn was_given_up(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
 
 impl KeyStore {
-    /// The newest save in the store's listing. Fails if it is damaged, rather than roll the files back.
+    /// Returns the newest save in the store. Fails if it is damaged, rather than roll the files back.
     pub async fn largest(&self) -> Result<Option<Save>> {
         let listing = self.list().await?;
         let Some(id) = saves_in(&listing).pop_last() else { return Ok(None) };
@@ -46,23 +47,22 @@ impl KeyStore {
         }
     }
 
-    /// The id of [`Self::largest`], even if that is damaged. It is the parent of a save that replaces it.
+    /// Returns the newest save's id even if it is damaged, for use as the parent of its replacement.
     pub async fn largest_id(&self) -> Result<Option<SaveId>> {
         Ok(saves_in(&self.list().await?).pop_last())
     }
 
-    /// The ids of all saves whose manifest the store has, the newest first.
+    /// Returns the ids of all saves in the store, newest first.
     pub async fn save_ids(&self) -> Result<Vec<SaveId>> {
         Ok(saves_in(&self.list().await?).into_iter().rev().collect())
     }
 
-    /// Reads what a save's own manifest says of it.
     pub async fn read_save(&self, id: SaveId) -> Result<Save> {
         Ok(self.manifest(id).await?.save)
     }
 
-    /// The head and the saves that it keeps at `now_ms`, newest first. A head whose manifest is damaged is
-    /// left out, unless it is `logged_head`, the last save that the cluster has committed.
+    /// Returns the head and the saves that it retains at `now_ms`, newest first. A head with a damaged
+    /// manifest is left out, unless it is `logged_head`, the last save that the cluster has committed.
     pub async fn history(
         &self,
         head: SaveId,
@@ -91,7 +91,7 @@ impl KeyStore {
         Ok(complete)
     }
 
-    /// The head and the saves on its list, newest first, as far as damage leaves them known.
+    /// Returns the head and the earlier saves that it lists, newest first, working around damage.
     pub(crate) async fn lineage(&self, head: SaveId, logged_head: Option<Save>) -> Result<Vec<Save>> {
         match self.manifest(head).await {
             Err(FilesError::Damaged(_)) => {}

@@ -1,4 +1,4 @@
-//! The S3 client: its settings, its HTTP transport with timeouts, and what its errors mean.
+//! The S3 client: its settings, its HTTP transport with timeouts, and the classification of its errors.
 
 use crate::connection::{MeteredBody, MeteredClient, SendError};
 use crate::error::{FilesError, Result};
@@ -25,11 +25,10 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Names a file with a store's CAs. The store's own variable overrides that of the process.
+/// The variable that names a store's CA file. A store's own setting overrides the process's.
 pub const CA_VARIABLE: &str = "SSL_CERT_FILE";
-/// Bounds an error's body, or a page of a listing.
+/// The size limit of an error response's body, or of a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
-/// Most characters of a server's message that are shown.
 const MESSAGE_CHARS_MAX: usize = 300;
 /// The codes that S3's documentation and AWS's SDKs treat as transient. Several have the status 400 or 409.
 const TRANSIENT_CODES: [&str; 15] = [
@@ -50,7 +49,7 @@ const TRANSIENT_CODES: [&str; 15] = [
     "ThrottlingException",
 ];
 
-/// Reads the variables as `AmazonS3Builder::from_env` does. The second client sends a checksum with each PUT.
+/// Builds two clients from `AWS_*` variables. The second client sends a checksum with each PUT.
 pub(crate) fn s3_clients(
     bucket: &str,
     variables: impl IntoIterator<Item = (String, String)>,
@@ -95,7 +94,7 @@ fn check_endpoint(endpoint: &str, allows_http: bool) -> Result<(), &'static str>
     }
 }
 
-/// The spellings that `object_store` accepts.
+/// Parses a boolean setting, with the spellings that `object_store` accepts.
 fn is_true(value: Option<String>) -> bool {
     value.is_some_and(|value| ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str()))
 }
@@ -117,8 +116,8 @@ impl HttpConnector for Connector {
     }
 }
 
-/// A request that has waited for a [`Turn`] brings it in its extensions. It cannot wait here, because its
-/// signature would expire.
+/// The HTTP transport. Callers pass a [`Turn`] in the request's extensions, since waiting for one here would
+/// let the request's signature expire.
 #[derive(Debug)]
 struct Transport {
     client: MeteredClient,
@@ -157,7 +156,7 @@ impl HttpService for Transport {
             document.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
         let text = String::from_utf8_lossy(&document);
         if head.status.is_success() && is_error_document(&text) {
-            // S3 can fail after it has sent the status. AWS's SDKs substitute the same one.
+            // S3 can fail after sending a success status. Report a 500, as AWS's SDKs do.
             head.status = StatusCode::INTERNAL_SERVER_ERROR;
         }
         if !head.status.is_success() {
@@ -170,7 +169,7 @@ impl HttpService for Transport {
     }
 }
 
-/// Whether a response's body is an object, which may have any content, and not a document of the store's.
+/// Returns true if the response's body is object data, rather than an XML document from the store.
 fn has_object(request: &HttpRequest, response: &http::response::Parts) -> bool {
     let is_whole = response.status == StatusCode::OK
         && !request.headers().contains_key(RANGE)
@@ -183,8 +182,8 @@ fn is_error_document(document: &str) -> bool {
     root.is_some_and(|tag| tag.split([' ', '>']).next() == Some("Error"))
 }
 
-/// Checks a page of a listing. `object_store` would take any XML or HTML for an empty page, end at any page
-/// without a continuation token, and follow the same token forever.
+/// Validates a page of a listing. `object_store` would accept any XML or HTML as an empty page, stop at a
+/// truncated page without a continuation token, and follow a repeated token forever.
 fn check_page(page: &str, request: &http::Uri) -> Result<(), &'static str> {
     if !page.contains("ListBucketResult") {
         return Err("the response is not an S3 listing; check AWS_ENDPOINT");
@@ -208,7 +207,7 @@ fn check_page(page: &str, request: &http::Uri) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// An error's body, without the request's credentials in its message.
+/// Masks the request's credentials in the message of an error response.
 fn redacted(document: &str, request: &http::HeaderMap) -> Bytes {
     let header = |name: &str| request.get(name)?.to_str().ok();
     let signed = |field: &str| header("authorization")?.split_once(field)?.1.split(['/', ',']).next();
@@ -220,7 +219,6 @@ fn redacted(document: &str, request: &http::HeaderMap) -> Bytes {
 }
 
 impl Transport {
-    /// Sends a request, and waits for the head of its response.
     async fn send(
         &self,
         request: HttpRequest,
@@ -234,7 +232,7 @@ impl Transport {
             return Err(failed(HttpErrorKind::InvalidRequest, message));
         }
         let (mut head, body) = request.into_parts();
-        // hyper may keep the request for longer than its turn should last.
+        // Drop the `Turn` in the extensions, since hyper may keep the request after it has ended.
         head.extensions.clear();
         let body: reqwest::Body = match body.as_bytes() {
             Some(bytes) => bytes.clone().into(),
@@ -249,13 +247,13 @@ fn failed(kind: HttpErrorKind, message: impl Into<String>) -> HttpError {
     HttpError::new_boxed(kind, message.into().into())
 }
 
-/// Errors name only the host, because the URL of a request for credentials may hold a token.
+/// Returns the host, for errors. The full URL of a request for credentials may contain a token.
 fn host_of(uri: &http::Uri) -> String {
     uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
 }
 
-/// A store that has begun to respond is alive, so silence in a body is worth a retry. Silence before the
-/// response is not: that request has had its duplicates.
+/// Classifies an error in a response's body. A stall here is retried, since the store is alive. A stall
+/// before the response is not, since that request was already hedged.
 fn body_error(host: &str, error: &SendError) -> HttpError {
     match error {
         SendError::Stalled(stall @ Stall::Silent(_)) => {
@@ -297,7 +295,7 @@ fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
     Some(document.split_once(&format!("<{name}>"))?.1.split_once('<')?.0)
 }
 
-/// The server's message on one line. The other elements of the body may repeat the request's credentials.
+/// Returns the server's message on one line. The rest of the body may echo the request's credentials.
 fn server_message(body: &str) -> Option<String> {
     const ENTITIES: [(&str, &str); 7] = [
         ("&quot;", "\""),
@@ -314,7 +312,7 @@ fn server_message(body: &str) -> Option<String> {
         .then(|| ENTITIES.iter().fold(line, |line, (entity, plain)| line.replace(entity, plain)))
 }
 
-/// Whether a PUT was refused for lack of a checksum, as by a bucket with Object Lock.
+/// Returns true if a PUT was refused for lack of a checksum, as by a bucket with Object Lock.
 pub(crate) fn requires_checksum(error: &object_store::Error) -> bool {
     find::<RetryError>(error).is_some_and(|response| {
         let body = response.body().unwrap_or_default().to_ascii_lowercase();
@@ -323,7 +321,7 @@ pub(crate) fn requires_checksum(error: &object_store::Error) -> bool {
     })
 }
 
-/// S3's code for an error.
+/// Returns the S3 error code, such as `NoSuchKey`.
 fn code(response: &RetryError) -> Option<&str> {
     let code = element(response.body()?, "Code")?;
     Some(code).filter(|code| {
@@ -331,19 +329,18 @@ fn code(response: &RetryError) -> Option<&str> {
     })
 }
 
-/// A 404 alone does not say so: it may be about the bucket, or come from a proxy.
+/// Returns true for `NoSuchKey`. A bare 404 may be about the bucket, or come from a proxy.
 pub(crate) fn is_missing_object(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. })
         && find::<RetryError>(error).is_none_or(|response| code(response) == Some("NoSuchKey"))
 }
 
-/// Whether the store may have refused only a read's range. `object_store` has no error for that.
+/// Returns true if the error may be a rejected byte range, for which `object_store` has no variant.
 pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
     find::<RetryError>(error)
         .is_none_or(|response| response.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE))
 }
 
-/// Whether a quick retry may succeed.
 pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
     let response = find::<RetryError>(error);
     if response.and_then(code).is_some_and(|code| TRANSIENT_CODES.contains(&code)) {
@@ -356,7 +353,7 @@ pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
     }
 }
 
-/// Why a request failed, for people.
+/// Describes a failed request for an operator, with advice where possible.
 pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     const NO_CODE: &str = "without an S3 code";
     let Some((response, status)) = find::<RetryError>(error).and_then(|it| Some((it, it.status()?.as_u16())))

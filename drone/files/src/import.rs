@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::io::Read;
 use tar::EntryType;
 
-/// Blocks. Directories that the archive only implies get the time `now_ms`.
+/// Reads an archive into a tree, blocking. Directories that are only implied get the mtime `now_ms`.
 pub(crate) fn import(
     from: impl Read,
     now_ms: u64,
@@ -25,12 +25,12 @@ pub(crate) fn import(
     let mut index = Index::default();
     let mut is_first = true;
     while let Some(member) = reader.next_member()? {
-        // Long names weigh as much as several entries.
+        // Count a long name as several entries in the memory budget.
         (0..=(member.path.len() + member.target.len()) / 64).try_for_each(|_| packer.grow(0))?;
         let tree = &mut whole;
         let refuse = |why: &str| invalid(format_args!("the member {} {why}", shown(&member.path)));
         let kind = match member.entry_type {
-            // Old archives mark a directory only by a slash.
+            // Old archives mark a directory only by a trailing slash.
             EntryType::Regular if member.path.ends_with(b"/") => Kind::Directory,
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse | EntryType::Link => Kind::File,
             EntryType::Directory => Kind::Directory,
@@ -104,7 +104,7 @@ pub(crate) fn import(
     Ok(whole)
 }
 
-/// Finds entries by a hash of their directory and name, so that it needs no second copy of the names.
+/// Indexes entries by a hash of their directory and name, to avoid a second copy of the names.
 #[derive(Default)]
 struct Index(HashMap<Hash, u32>);
 
@@ -117,7 +117,7 @@ impl Index {
         self.0.get(&Self::key(parent, name)).copied()
     }
 
-    /// As in unpacking, a repeated name gets the new node, and hard links keep the old one.
+    /// Adds or replaces an entry. As in tar, hard links to a replaced entry keep the old node.
     fn set(&mut self, tree: &mut Tree, parent: u32, name: &[u8], node: u32) -> Result<u32> {
         let entry = self.get(parent, name).map_or_else(|| tree.add_entry(parent, name, node), Ok)?;
         tree.entries[entry as usize].node = node;

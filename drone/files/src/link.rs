@@ -1,4 +1,4 @@
-//! The link to one store: queues transfers and watches them, as [`crate::traffic`] decides.
+//! The link to one store: queues and monitors transfers, following the policy in [`crate::traffic`].
 
 use crate::traffic::{Payload, Stall, Traffic, Wait};
 use parking_lot::Mutex;
@@ -8,11 +8,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// How long a server may be silent.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often progress is read. A request that ends sooner is never examined.
+/// How often progress is sampled. A request that ends sooner is never sampled.
 const TICK: Duration = Duration::from_millis(100);
-/// Progress counts in steps of this size, so that the head of a duplicate is none.
+/// Progress below this many bytes is ignored, so that a hedge's headers do not count as progress.
 const STEP_BYTES_MIN: u64 = 4 << 10;
 
 #[derive(Debug, Default)]
@@ -22,7 +21,6 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Waits until the link has room for the payload.
     pub async fn turn(self: &Arc<Self>, payload: Payload) -> Turn {
         let id = self.traffic.lock().add(payload, Instant::now());
         let turn = Turn { link: self.clone(), id };
@@ -32,7 +30,7 @@ impl Link {
             if !self.traffic.lock().is_waiting(id) {
                 return turn;
             }
-            // A transfer that becomes idle wakes nobody.
+            // Poll as well, since nothing notifies waiters when a transfer becomes idle.
             let _ = timeout(TICK, admitted).await;
         }
     }
@@ -49,19 +47,19 @@ impl Link {
     }
 }
 
-/// What the kernel knows of a connection.
+/// The kernel's TCP statistics for a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Delivery {
-    /// Acknowledged or received since the connection was opened.
+    /// The bytes acknowledged or received since the connection was opened.
     pub bytes: u64,
-    /// Whether written bytes are not acknowledged yet.
+    /// True if the socket has unsent or unacknowledged bytes.
     pub has_backlog: bool,
 }
 
-/// Follows the connection of one attempt.
+/// Samples the progress of one attempt's connection.
 pub(crate) struct Meter {
     read: Box<dyn Fn() -> Option<Delivery> + Send + Sync>,
-    /// The reading up to which progress has been noted.
+    /// The byte count up to which progress has been recorded.
     noted: Option<u64>,
     due: Instant,
 }
@@ -73,7 +71,7 @@ impl Meter {
     }
 }
 
-/// A request's place on the link, for all of its attempts.
+/// A request's admission to the link, shared by all its attempts.
 #[derive(Debug)]
 pub(crate) struct Turn {
     link: Arc<Link>,
@@ -81,7 +79,7 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    /// Runs a part of an attempt until it ends or stalls.
+    /// Awaits `work`, and fails if the transfer stalls.
     pub async fn watch<T>(
         &self,
         meter: &mut Meter,
@@ -91,7 +89,7 @@ impl Turn {
         let mut work = pin!(work);
         loop {
             let stall = if Instant::now() >= meter.due { self.examine(meter, wait) } else { None };
-            // The work gets one more tick, since this process may have been paused.
+            // Give `work` one more tick before failing, since this process may have been paused.
             if let Ok(output) = timeout_at(meter.due, &mut work).await {
                 return Ok(output);
             }

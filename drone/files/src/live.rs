@@ -28,14 +28,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// How often saves check the objects that they reuse, since one lost object would spoil them all.
+/// How often saves verify that the objects they reuse still exist, since one lost object ruins them all.
 const CHECK_INTERVAL_MS: u64 = 60_000;
-/// A response waits for that, so larger saves are checked in batches.
+/// The most objects that one save checks. A response may be waiting for the save.
 const CHECKED_OBJECTS_MAX: usize = 64;
-/// A directory that keeps moving during this many scans in a row needs a stop to be judged.
+/// If the directory changes during this many scans in a row, it counts as changed.
 const SCANS_MAX: usize = 4;
 
-/// How far a "no" of [`LiveFiles::may_have_changed`] can be trusted.
+/// How reliable a `false` from [`LiveFiles::may_have_changed`] is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accuracy {
     Exact,
@@ -47,7 +47,7 @@ pub enum Accuracy {
 #[derive(Clone)]
 pub struct LiveFiles {
     state: Arc<Mutex<LiveState>>,
-    /// The next save is written even if nothing has changed.
+    /// Forces the next save, even if nothing has changed.
     must_save: Arc<AtomicBool>,
     slow_files: Arc<parking_lot::Mutex<Option<String>>>,
     pool: WatchPool,
@@ -59,11 +59,11 @@ struct LiveState {
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
-    /// Until then captures begin with a stop.
+    /// Until this time, captures go straight to a stop.
     cooldown_until: Instant,
 }
 
-/// The files that a running backend's saves have taken to be unchanged since one of them.
+/// The files that live saves have assumed to be unchanged since the save `base`.
 pub(crate) struct Believed {
     pub base: SaveId,
     pub inodes: HashMap<SavedId, Inode>,
@@ -71,7 +71,7 @@ pub(crate) struct Believed {
 }
 
 impl LiveFiles {
-    /// For a directory that may have unsaved changes.
+    /// Tracks a directory that may have unsaved changes.
     pub fn unsaved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
         let tracker = Tracker::new(dir, exclude, Some(pool.clone()));
         let state = Arc::new(Mutex::new(LiveState {
@@ -84,13 +84,14 @@ impl LiveFiles {
         Self { state, must_save: Arc::new(true.into()), slow_files: Arc::default(), pool: pool.clone() }
     }
 
-    /// For a directory that equals its first save's parent and has no writer yet. Blocks, but reads no file.
+    /// Tracks a directory that equals its first save's parent and has no writer yet. Blocks, but reads no
+    /// file.
     pub fn saved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
         let files = Self::unsaved(dir, exclude, pool);
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // A start waits for this, so a large directory is left to the first scan. An entry takes three steps.
+        // Bound the scan (three steps per entry): a start waits for it, and a later scan can do the rest.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -104,7 +105,7 @@ impl LiveFiles {
         self.must_save.store(true, Relaxed);
     }
 
-    /// One line about the large files that the last save had to read. It does not wait for a save.
+    /// Describes the large files that the last save had to read. Does not wait for a running save.
     pub fn slow_files(&self) -> Option<String> {
         self.slow_files.lock().clone()
     }
@@ -114,17 +115,17 @@ impl LiveFiles {
         block_on(self.state.lock()).tracker.is_watched()
     }
 
-    /// Whether the directory may differ from the last save. It blocks, and stops nothing.
+    /// Returns true if the directory may differ from the last save. Blocks, but never stops the writers.
     pub fn may_have_changed(&self, accuracy: Accuracy, writers: &dyn Writers) -> bool {
         let state = &mut *block_on(self.state.lock());
         self.must_save.load(Relaxed) || state.is_unchanged(accuracy, writers) != Ok(true)
     }
 
-    /// Audits for about `within`. Returns true at the end of a pass, after which it starts over. Blocks.
+    /// Looks for missed changes for about `within`. Blocks. Returns true when a full pass has ended.
     pub fn audit(&self, within: Duration) -> bool {
         let began = Instant::now();
         let LiveState { tracker, base, audit, .. } = &mut *block_on(self.state.lock());
-        // The next save reports what cannot be read.
+        // Ignore the error: the next save reports it.
         let Ok(mut dirs) = Dirs::new(tracker.dir()) else { return false };
         while began.elapsed() < within {
             let catalog = base.as_mut().map(|base| &mut base.catalog);
@@ -137,7 +138,7 @@ impl LiveFiles {
         false
     }
 
-    /// Counts the changes to metadata that were missed, in a directory whose backend has ended. It blocks.
+    /// Runs a full audit after the backend has ended, to count missed changes to metadata. Blocks.
     pub(crate) fn audit_at_end(self, mut step: impl FnMut() -> Result<()>) -> Result<Believed> {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         *base = None;
@@ -157,8 +158,8 @@ impl LiveFiles {
         Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
     }
 
-    /// Whether every inode still has the stamp that it had when the directory equalled its last save. No
-    /// watch is trusted for that. The backend must have ended. It blocks, and reads no file.
+    /// Returns true if no inode's stamp has moved since the directory equalled its last save. Does not rely
+    /// on watches. The backend must have ended. Blocks, but reads no file.
     pub fn is_untouched(&self) -> bool {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         if base.is_some() || self.must_save.load(Relaxed) {
@@ -173,13 +174,12 @@ impl LiveFiles {
         is_complete && !tracker.changes.are_any() && tracker.changes.doubtful.is_empty()
     }
 
-    /// Whether a save has read files, so that there are beliefs to audit. It blocks.
+    /// Returns true if a live save has run, so that there are assumptions to audit. Blocks.
     pub(crate) fn has_saved(&self) -> bool {
         block_on(self.state.lock()).tracker.changes.base.is_some()
     }
 
-    /// Captures the directory, during a stop of the writers if need be, and uploads. It writes no save if the
-    /// last one has it all.
+    /// Captures and uploads the directory, stopping the writers if needed. Returns `None` if nothing changed.
     ///
     /// The caller must call [`Self::require_save`] unless the save is committed.
     pub async fn save(
@@ -264,13 +264,13 @@ impl LiveState {
         Ok(false)
     }
 
-    /// Reads the doubtful files. Returns false if one differs from the save, or needs a stop.
+    /// Rereads the doubtful files. Returns false if one differs from the save, or can't be checked live.
     fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.outlast_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // No response waits for an inexact scan, and asking once spares an idle backend all later reads.
+        // An inexact scan always checks the writers: no response waits for it, and it saves later rereads.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = Witness::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -293,14 +293,14 @@ impl LiveState {
         Ok(true)
     }
 
-    /// `is_parent` says that the catalog is that of the last committed save.
+    /// Attaches the tracker to `base`'s catalog. `is_parent` means that `base` is the last committed save.
     fn attach(&mut self, base: &mut Base, is_parent: bool, packer: &Packer) -> Result<()> {
         let tracker = &mut self.tracker;
         let known = tracker.changes.base.take();
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // The baseline proves a directory's location by stamps, which must be read after the location.
+            // Rescan until no directory moves: the baseline needs stamps that were read after the locations.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;
@@ -320,7 +320,7 @@ impl LiveState {
         Ok(())
     }
 
-    /// Takes the base once the capture has succeeded, since it is of no use after a later failure.
+    /// Captures and packs the changes. A failure after the capture discards the half-updated base.
     fn write(
         &mut self,
         key: &KeyStore,
@@ -332,7 +332,7 @@ impl LiveState {
     ) -> Result<(Option<Content>, Base)> {
         let tracker = &mut self.tracker;
         let catalog: &mut Catalog = &mut self.base.as_mut().ok_or_else(cancelled)?.catalog;
-        // What an earlier attempt has read is in no save.
+        // Reread the files that a failed attempt captured, since their data is in no save.
         std::mem::take(&mut tracker.changes.captured).into_iter().for_each(|id| tracker.mark_unread(id));
         catalog.format = catalog.format.max(new.format);
         let mut spool = Spool::beside(tracker.dir());

@@ -1,13 +1,12 @@
-//! Whether this machine's CPUs or disks are busy.
+//! Detects whether this machine's CPUs or disks are busy.
 
 use std::time::{Duration, Instant};
 
-/// The kernel counts in hundredths of a second.
+/// The shortest sampling interval. The kernel counts CPU time in hundredths of a second.
 const SAMPLE_MIN: Duration = Duration::from_millis(200);
-/// The machine counts as busy for so long after a busy sample.
 const BUSY_FOR: Duration = Duration::from_secs(3);
 
-/// The time of all CPUs since the boot. That in which they have waited for a disk is not idle.
+/// The time of all CPUs since boot. I/O wait does not count as idle.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Ticks {
     idle: u64,
@@ -16,7 +15,7 @@ struct Ticks {
 
 impl Ticks {
     fn parse(stat: &str) -> Option<Self> {
-        // The two columns that follow these are contained in them.
+        // Skip the guest columns, which are already included in the first eight.
         let columns = stat.lines().next()?.split_whitespace().skip(1).take(8);
         let ticks: Vec<u64> = columns.map(|column| column.parse().ok()).collect::<Option<_>>()?;
         Some(Self { idle: *ticks.get(3)?, all: ticks.iter().sum() })
@@ -34,7 +33,7 @@ pub(crate) struct MachineLoad {
 }
 
 impl MachineLoad {
-    /// Whether it was recently idle for less than half of the time between two calls.
+    /// Returns true if a sample within the last `BUSY_FOR` was less than half idle.
     pub fn is_busy(&mut self) -> bool {
         let now = Instant::now();
         if self.sample.is_none_or(|(at, _)| now - at >= SAMPLE_MIN) {

@@ -13,51 +13,48 @@ use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use std::fmt::Display;
 use std::ops::Range;
 
-/// How much of a manifest the first request reads if the blocks in it are not wanted.
+/// How much of a manifest the first request reads, if the caller does not need its blocks.
 pub(crate) const FIRST_READ_BYTES: usize = 256 << 10;
 /// Limits the encoded tree and the memory for decoding it. The largest allowed tree takes 42 MiB.
 pub(crate) const TREE_BYTES_MAX: usize = 48 << 20;
-/// A longer summary takes a second request.
+/// The size of the first read of a summary. A longer summary takes a second request.
 const USUAL_SUMMARY_BYTES: usize = 16 << 10;
 const SUMMARY_BYTES_MAX: usize = 4 << 20;
 
-/// Ends the message about a damaged object.
 pub(crate) const DAMAGE_ADVICE: &str = "; put the object back, or choose another save from \
     `holdfast files history` for `holdfast files restore --save`";
 
 const MAGIC: &[u8; 8] = b"HFFILES\n";
 const VERSION_MAX: u32 = 2;
-/// The magic, the checksum, the version and the summary's length. Every version must keep these.
+/// The header has the magic, checksum, version and summary length. No version may change this layout.
 const HEADER_BYTES: usize = 48;
 const CHECKED_FROM: usize = 40;
 
-/// What the writer of a save decides.
+/// The parameters of a save that is about to be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewSave {
-    /// Must never have been used before, not even by an attempt that failed.
+    /// Must be unique: not even a failed attempt may have used this id.
     pub id: SaveId,
     pub kind: SaveKind,
-    /// The save that this one follows.
     pub parent: Option<SaveId>,
     /// An uploaded but uncommitted child of the same parent, whose blocks are reused instead of the parent's.
     pub donor: Option<SaveId>,
     /// The last committed save, if the writer knows it. Used only if the parent's manifest is damaged.
     pub logged_head: Option<Save>,
-    /// Whether it may refer to the blocks of its parent. If not, it uploads every block.
+    /// Whether the save may refer to its parent's blocks. If false, every block is uploaded.
     pub reuses: bool,
-    /// A child of a format 2 save has format 2. Imports and empty saves have 1, and a copy has its source's.
+    /// The format to write, or the parent's if higher. Imports and empty saves use 1; copies, their source's.
     pub format: SaveFormat,
     /// The time of the capture, in milliseconds since 1970.
     pub now_ms: u64,
-    /// For how long earlier saves are kept.
     pub keep_ms: u64,
 }
 
 /// The listing of a new save, with the objects that it refers to.
 pub(crate) enum NewListing {
-    /// The position after the last object means the tail.
+    /// Format 1. The index after the last of `objects` refers to the manifest's tail.
     Whole { objects: Vec<Object>, tree: Bytes },
-    /// The slot of the tail is empty.
+    /// Format 2. `slots[tail_slot]` is `None`.
     Paged { slots: Vec<Option<Object>>, tail_slot: u32, index: Vec<Chunk> },
 }
 
@@ -70,7 +67,7 @@ struct Summary<Rest> {
     rest: Rest,
 }
 
-/// The rest of a summary of format 1.
+/// The fields of a summary that are specific to format 1.
 #[derive(Encode, Decode)]
 struct WholeSummary {
     objects: Vec<Object>,
@@ -79,7 +76,7 @@ struct WholeSummary {
     tail_len: u32,
 }
 
-/// The rest of a summary of format 2.
+/// The fields of a summary that are specific to format 2.
 #[derive(Encode, Decode)]
 struct PagedSummary {
     slots: Vec<Option<Object>>,
@@ -88,30 +85,29 @@ struct PagedSummary {
     index: Vec<Chunk>,
 }
 
-/// Where a save's listing is.
 #[derive(Debug, Clone)]
 pub(crate) enum Listing {
-    /// In this range of the manifest object.
+    /// Format 1: the listing is in this range of the manifest object.
     Whole { range: Range<usize>, hash: [u8; 32] },
-    /// Below these index pages.
+    /// Format 2: the listing's index pages.
     Paged(Vec<Chunk>),
 }
 
-/// A verified summary.
+/// A manifest's verified summary.
 #[derive(Debug, Clone)]
 pub(crate) struct Manifest {
     pub save: Save,
-    /// The saves that this one keeps.
+    /// The earlier saves that this save retains.
     pub earlier: Vec<Save>,
-    /// The objects that its chunks refer to by position, the manifest included.
+    /// The objects that the save's chunks refer to by index, including the manifest.
     pub slots: Vec<Option<Object>>,
-    /// The manifest itself.
+    /// The manifest's own object.
     pub own: Object,
     pub listing: Listing,
 }
 
 impl Manifest {
-    /// `end` is where the summary ends.
+    /// Converts a format 1 summary that ends at the offset `end`.
     fn of_whole(Summary { save, earlier, rest, .. }: Summary<WholeSummary>, end: usize) -> Option<Self> {
         let range = end..end + Some(rest.tree_len as usize).filter(|len| *len <= TREE_BYTES_MAX)?;
         let own = Object { save: save.id, part: 0, start: range.end as u32, len: rest.tail_len };
@@ -126,7 +122,6 @@ impl Manifest {
         Some(Self { save, earlier, slots, own, listing: Listing::Paged(index) })
     }
 
-    /// All objects that the save needs, the manifest included.
     pub fn objects(&self) -> impl Iterator<Item = ObjectName> {
         self.slots.iter().flatten().map(Object::name)
     }
@@ -148,10 +143,10 @@ fn decompress_summary(stored: &[u8]) -> Option<Vec<u8>> {
     zstd::bulk::decompress(frame, len).ok().filter(|summary| summary.len() == len)
 }
 
-/// So much of a manifest is certain to have its summary.
+/// A manifest's summary always ends within this many bytes.
 pub const SUMMARY_END_MAX: u64 = (HEADER_BYTES + SUMMARY_BYTES_MAX) as u64;
 
-/// The key and the save that a manifest names, unless its summary is damaged or incomplete.
+/// Returns the key and the save that a manifest names, unless its summary is damaged or incomplete.
 pub fn identify_manifest(bytes: &[u8]) -> Option<(Folder, Save)> {
     let number = |at: usize| Some(u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?));
     let checked = bytes.get(CHECKED_FROM..HEADER_BYTES + number(CHECKED_FROM + 4)? as usize)?;
@@ -165,7 +160,7 @@ pub fn identify_manifest(bytes: &[u8]) -> Option<(Folder, Save)> {
     Some((Folder::Key { namespace, name }, save))
 }
 
-/// Encodes into a buffer of the exact size, since one that grows would briefly double a large tree.
+/// Encodes into a buffer of the exact size, since growing a buffer would briefly double its memory.
 pub(crate) fn encode(value: &impl Encode) -> Result<Bytes> {
     let failed = |error| FilesError::Invalid(format!("cannot encode a manifest: {error}"));
     let mut size = bincode::enc::write::SizeWriter::default();
@@ -189,7 +184,7 @@ impl KeyStore {
         Ok(self.manifest_and_prefix(id, USUAL_SUMMARY_BYTES).await?.0)
     }
 
-    /// Also returns the object's first `prefix_bytes`, which may save the caller further requests.
+    /// Reads a manifest, and also returns its first `prefix_bytes`, which may spare further requests.
     pub(crate) async fn manifest_and_prefix(
         &self,
         id: SaveId,
@@ -241,7 +236,7 @@ impl KeyStore {
         Ok(manifest)
     }
 
-    /// Returns `None` if it is malformed.
+    /// Decodes a summary, or returns `None` if it is malformed. Fails if it is of another key or save.
     fn own_summary<Rest: Decode<()>>(&self, id: SaveId, encoded: &[u8]) -> Result<Option<Summary<Rest>>> {
         match decode::<Summary<Rest>, SUMMARY_BYTES_MAX>(encoded) {
             Some(it) if (it.namespace.as_str(), it.name.as_str()) != self.names() || it.save.id != id => {
@@ -256,7 +251,7 @@ impl KeyStore {
         Summary { namespace: namespace.to_owned(), name: name.to_owned(), save, earlier, rest }
     }
 
-    /// Reads exactly that range of an object, without a request if the object's known `prefix` has it.
+    /// Reads exactly `range` of an object, from the already fetched `prefix` if possible.
     pub(crate) async fn read_range(
         &self,
         name: ObjectName,

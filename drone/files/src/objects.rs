@@ -11,8 +11,8 @@
 //! generations/                              the index of such a target
 //! ```
 //!
-//! `NAME` is the start of the key's name, for people. `HASH` identifies the key: it is the first 128 bits, in hex, of the BLAKE3
-//! hash of the namespace's length (8 bytes, little-endian), the namespace and the name.
+//! `NAME` is the start of the key's name, for readability. `HASH` identifies the key: the first 128 bits, in
+//! hex, of the BLAKE3 hash of the namespace's length (8 bytes, little-endian), the namespace and the name.
 
 use crate::error::Result;
 use async_trait::async_trait;
@@ -23,14 +23,12 @@ use holdfast_types::files::{Generation, SaveId};
 use std::fmt;
 use std::ops::Range;
 
-/// The folder that has a folder for each key.
 pub const KEYS: &str = "keys";
-/// The file that makes a directory a controller's replica of the built-in store.
+/// The file that marks a directory as a controller's replica of the built-in store.
 pub const COPY_MARKER: &str = "keys/COPY";
-/// The most that one read returns. No object that Holdfast writes is larger.
+/// The size limit of one read. No object that Holdfast writes is larger.
 pub(crate) const READ_BYTES_MAX: u64 = 256 << 20;
 const READABLE_NAME_CHARS_MAX: usize = 24;
-/// Requests for objects' sizes that one save has in flight.
 const SIZE_REQUESTS_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -43,7 +41,7 @@ pub enum Folder {
 }
 
 impl Folder {
-    /// Relative to the store's prefix.
+    /// Returns the folder's path, relative to the store's prefix.
     pub fn path(&self) -> String {
         let (namespace, name) = match self {
             Self::Owners => return "owners".to_owned(),
@@ -68,7 +66,7 @@ pub struct ObjectName {
 }
 
 impl ObjectName {
-    /// Accepts only the spelling that Holdfast writes.
+    /// Parses an object name. Accepts only the exact output of `Display`.
     pub fn parse(text: &str) -> Option<Self> {
         let (save, part) = text.split_once('.').unwrap_or((text, "0"));
         Some(Self { save: save.parse().ok()?, part: part.parse().ok()? }).filter(|it| it.to_string() == text)
@@ -83,16 +81,16 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// The pieces of an object as one buffer. It copies nothing if only one of them has content.
+/// Concatenates `pieces`, without copying if only one of them is non-empty.
 pub fn joined(mut pieces: Vec<Bytes>) -> Bytes {
     pieces.retain(|piece| !piece.is_empty());
     if let [only] = &pieces[..] { only.clone() } else { pieces.concat().into() }
 }
 
-/// Where a [`crate::Store`] keeps its objects. `None` always means a missing object, never a failure.
+/// The storage behind a [`crate::Store`]. `None` always means a missing object, never a failure.
 #[async_trait]
 pub trait Objects: Send + Sync {
-    /// Succeeds once the object is durable.
+    /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
     /// Stores the manifest that completes a save. Other manifests are stored only for their chunks.
@@ -106,7 +104,7 @@ pub trait Objects: Send + Sync {
         Ok(false)
     }
 
-    /// Reads an object, or as much of the range as it has.
+    /// Reads an object, or `range` of it. A range past the end is truncated.
     async fn get(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>>;
 
     async fn size(&self, folder: &Folder, name: &str) -> Result<Option<u64>>;
@@ -116,9 +114,9 @@ pub trait Objects: Send + Sync {
         futures::stream::iter(requests).buffered(SIZE_REQUESTS_MAX).try_collect().await
     }
 
-    /// The names and sizes of a folder's objects, in any order.
+    /// Lists the names and sizes of a folder's objects, in any order.
     async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>>;
 
-    /// Succeeds if the object is already gone.
+    /// Deletes an object. A missing object is not an error.
     async fn delete(&self, folder: &Folder, name: &str) -> Result<()>;
 }

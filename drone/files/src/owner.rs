@@ -1,11 +1,10 @@
-//! Which cluster may write to a store and delete from it.
+//! Store ownership, which decides which cluster may write to a store and delete from it.
 //!
 //! A cluster claims a store by writing an object named after an epoch and itself. Claims are never changed or
 //! deleted, so no conditional write is needed: if two clusters claim one epoch, neither is the owner.
 //!
 //! A backup records its retention in an object that looks like a claim of epoch 0. Version 0.5, which would
-//! delete the generations, takes that for another cluster's and refuses to write there, but still restores
-//! from it.
+//! delete the generations, sees a foreign claim and refuses to write there, but can still restore from it.
 
 use crate::error::{FilesError, Result};
 use crate::objects::Folder;
@@ -14,10 +13,10 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-/// Version 0.5 prints this name when it refuses the target. `EPOCH-KEEP_MS` follows.
+/// The prefix of the retention object's name, before `EPOCH-KEEP_MS`. Version 0.5 prints it as a hint.
 const RETENTION_PREFIX: &str = "00000000000000000000-upgrade-holdfast-to-continue-this-backup-";
 
-/// Who has claimed the largest epoch of a store.
+/// The claimant of a store's largest epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owner {
     Nobody,
@@ -25,14 +24,13 @@ pub enum Owner {
         id: String,
         epoch: u64,
     },
-    /// Several clusters have. A claim of a larger epoch settles it.
+    /// Several clusters claim the same epoch. A claim of a larger epoch resolves the conflict.
     Contested {
         epoch: u64,
     },
 }
 
 impl Owner {
-    /// The largest epoch that was claimed, or 0.
     pub fn epoch(&self) -> u64 {
         match self {
             Self::Nobody => 0,
@@ -45,7 +43,7 @@ fn claim_name(cluster_id: &str, epoch: u64) -> String {
     format!("{epoch:020}-{}", utf8_percent_encode(cluster_id, ESCAPED))
 }
 
-/// The name and the content of a claim.
+/// Returns the object name and the content of a claim.
 pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
     (
         claim_name(cluster_id, epoch),
@@ -53,7 +51,7 @@ pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
     )
 }
 
-/// Returns the cluster's id and the epoch. Accepts only the exact spelling, and so no temporary file.
+/// Parses a claim's name into cluster id and epoch. Rejects other spellings, such as temporary files.
 pub fn parse_claim(name: &str) -> Option<(String, u64)> {
     let (epoch, id) = name.split_once('-')?;
     let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
@@ -87,7 +85,7 @@ impl Store {
         self.owner().await
     }
 
-    /// All claims, each as the cluster's id and the epoch, the earliest first.
+    /// Returns all claims as (cluster id, epoch), in ascending order of epoch.
     pub async fn claims(&self) -> Result<Vec<(String, u64)>> {
         let mut listing = self.list(&Folder::Owners).await?;
         listing.retain(|(name, _)| parse_retention(name).is_none());
@@ -96,7 +94,7 @@ impl Store {
         Ok(claims)
     }
 
-    /// The retention in milliseconds, if this store is a backup that has recorded one.
+    /// Returns the retention in milliseconds, if this store is a backup that has recorded one.
     pub async fn backup_retention(&self) -> Result<Option<u64>> {
         if self.bucket.is_none() {
             return Ok(None);
@@ -104,8 +102,8 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// The name has the source's epoch because a restore by version 0.5 copies the object, after which that
-    /// version accepts it.
+    /// Records a backup's retention. The name includes the source's `epoch`, because version 0.5 copies the
+    /// object during a restore, and accepts the target afterwards.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;
@@ -134,7 +132,7 @@ impl Store {
         )))
     }
 
-    /// Shows that the drone with this data id can write to the store.
+    /// Writes a probe object, to verify that the drone with `data_id` can write to the store.
     pub async fn probe(&self, data_id: &str) -> Result<()> {
         let name = utf8_percent_encode(data_id, ESCAPED).to_string();
         self.write(

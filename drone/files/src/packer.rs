@@ -1,4 +1,4 @@
-//! Fills the packs of a save with chunks, and hands the full ones to its upload. Everything here blocks.
+//! Packs a save's chunks, and passes each full pack to the uploader. All functions here block.
 
 use crate::budget::{OWN_BUFFER_BYTES, Permit, Transfer, cancelled};
 use crate::catalog::Inventory;
@@ -12,11 +12,11 @@ use zstd::bulk::Compressor;
 
 /// A listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
-/// The share for a large listing of unknown final size. One namespace gets two, leaving one for another.
+/// The tree budget for a large listing of unknown size. One namespace can hold two, and another a third.
 const LARGE_LISTING_BYTES: usize = 10 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
-/// The chunks of one object, with their share of the budget.
+/// The chunks of one object, with their memory reservation.
 pub(crate) struct Pack {
     pub bytes: Vec<u8>,
     pub permit: Permit,
@@ -24,18 +24,17 @@ pub(crate) struct Pack {
 
 pub(crate) struct Packer {
     pub transfer: Arc<Transfer>,
-    /// Absent in format 1.
+    /// `None` in format 1, which has no compression.
     compressor: Option<Compressor<'static>>,
-    /// The pack that is being filled, and its slot.
     pack: Option<(Pack, u32)>,
     last_sent: ObjectName,
-    /// The budget bounds this queue.
+    /// The upload queue, which the memory budget bounds.
     uploads: UnboundedSender<(ObjectName, Pack)>,
     steps: usize,
 }
 
 impl Packer {
-    /// Its packs get the parts after `last_sent`.
+    /// Creates a packer whose packs are numbered after `last_sent`.
     pub fn new(
         transfer: Arc<Transfer>,
         last_sent: ObjectName,
@@ -44,18 +43,18 @@ impl Packer {
         Self { transfer, compressor: None, pack: None, last_sent, uploads, steps: 0 }
     }
 
-    /// Compresses the chunks from now on, where that pays.
+    /// Enables compression for later chunks.
     pub fn compress(&mut self) {
         self.compressor = Compressor::new(ZSTD_LEVEL).ok();
     }
 
     /// Reports progress, and fails if the save was cancelled.
     pub fn step(&self, bytes: usize) -> Result<()> {
-        // An upload that fails drops the receiver.
+        // A failed upload closes the channel.
         if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// Accounts for a name or block of a full save. Waits for a share once the listing has become large.
+    /// Counts a name or block of a full save. Waits for tree budget once the listing has become large.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
         if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {
@@ -65,7 +64,7 @@ impl Packer {
         self.step(bytes)
     }
 
-    /// Returns where this content is, and stores it unless the inventory has it.
+    /// Appends `data` to the current pack, unless the inventory has it. Returns its location.
     pub fn store(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<Chunk> {
         if let Some(chunk) = inventory.find(&hash) {
             return Ok(chunk);
@@ -80,7 +79,7 @@ impl Packer {
         let (pack, slot) = match self.pack.take() {
             Some(open) => self.pack.insert(open),
             None => {
-                // Most saves are small, and wait for no shared buffer.
+                // Start with the private buffer, so that small saves never wait for shared memory.
                 let bytes = if self.last_sent.part == 0 { OWN_BUFFER_BYTES } else { PACK_BYTES };
                 let permit = block_on(self.transfer.reserve(bytes))?;
                 let ObjectName { save, part } = self.last_sent;
@@ -101,8 +100,7 @@ impl Packer {
         self.step(0).map(|()| chunk)
     }
 
-    /// Returns the pack that is being filled, and its slot. It gives back the room that the pack has not
-    /// used, so that many small saves can upload at once.
+    /// Takes the current pack and its slot. Frees its unused memory, so that more saves can upload at once.
     pub fn take_pack(&mut self) -> Option<(Pack, u32)> {
         let (mut pack, slot) = self.pack.take()?;
         pack.bytes.shrink_to_fit();

@@ -9,7 +9,7 @@ const BULK_NICENESS: i32 = 10;
 
 /// Runs `work`, at a low priority if it `is_bulk`. It blocks, and fails if no thread can be started.
 ///
-/// Bulk gets a thread of its own, because an unprivileged thread cannot raise its priority again.
+/// Bulk work gets its own thread, because an unprivileged thread cannot raise its priority again.
 pub fn yielding<T: Send>(is_bulk: bool, work: impl FnOnce() -> T + Send) -> io::Result<T> {
     if !is_bulk {
         return Ok(work());
@@ -18,7 +18,7 @@ pub fn yielding<T: Send>(is_bulk: bool, work: impl FnOnce() -> T + Send) -> io::
     thread::scope(|scope| {
         let lowered = || {
             let _runtime = runtime.as_ref().map(Handle::enter);
-            // On Linux it applies to this thread alone. If it is refused, the work is only less polite.
+            // On Linux, `nice` affects only this thread. If it fails, the work runs at normal priority.
             let _ = rustix::process::nice(BULK_NICENESS);
             work()
         };

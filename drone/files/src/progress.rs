@@ -1,4 +1,4 @@
-//! How far a transfer is, for progress bars and for telling a slow transfer from a stalled one.
+//! Tracks a transfer's progress, for progress bars and for stall detection.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -13,23 +13,23 @@ struct Counters {
     done: u64,
     total: u64,
     steps: u64,
-    /// While the transfer waits for others: their step counter, and its value when it was last read.
+    /// While the transfer is queued: the step counter of its lane, and that counter's last value.
     behind: Option<(&'static AtomicU64, u64)>,
 }
 
 impl Progress {
-    /// The bytes of files that have been read or written, without holes.
+    /// Returns the bytes of file data read or written so far, excluding holes.
     pub fn done(&self) -> u64 {
         self.0.lock().done
     }
 
-    /// The bytes to transfer. A save or an import cannot know them in advance, and reports those done.
+    /// Returns the total bytes to transfer. For a save or an import, this is only the bytes done so far.
     pub fn total(&self) -> u64 {
         let counters = self.0.lock();
         counters.total.max(counters.done)
     }
 
-    /// Grows with each entry, block and request, including those of transfers that this one waits for.
+    /// Returns a count of entries, blocks and requests, including those of transfers ahead in the queue.
     pub fn steps(&self) -> u64 {
         let counters = &mut *self.0.lock();
         if let Some((others, counted)) = &mut counters.behind {

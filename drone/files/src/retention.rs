@@ -1,4 +1,4 @@
-//! Which earlier saves a save keeps, and until when. No IO.
+//! The retention policy: which earlier saves a save keeps, and until when. No IO.
 //!
 //! Each manifest lists the earlier saves that it keeps, newest first. A save's time is its id's sequence, and it was *superseded*
 //! at the time of the save before it in that list. A save is kept while any of these holds:
@@ -6,11 +6,11 @@
 //! 1. It is among the last 10, and was superseded less than a day ago.
 //! 2. It was the head at a midnight (UTC) less than `keep_ms` ago. So a key that has been idle for a month still has its old
 //!    state after the next save.
-//! 3. A restore, import or resume displaced it less than `keep_ms` ago, and that was among the last 20 of them. The save that
-//!    displaced it is kept as long, since nothing else in the list records the displacement.
+//! 3. One of the last 20 restores, imports or resumes displaced it less than `keep_ms` ago. The displacing
+//!    save is kept as long, since nothing else in the list records the displacement.
 //! 4. It was the last save of its hour, which ended less than a day ago.
-//! 5. It was made less than a day ago, and is the last save under its token, of the last 10 tokens. The saves of a running backend
-//!    soon displace all others under the first rule.
+//! 5. It was made less than a day ago, and is the last save under one of the last 10 fencing tokens. Rule 1
+//!    is not enough for these, since a running backend makes 10 saves quickly.
 //! 6. It was the last save of its minute, which ended less than an hour ago.
 //!
 //! Dropping expired saves from a list never extends the life of others, so an expired save stays expired.
@@ -21,11 +21,11 @@ use holdfast_types::files::{Save, SaveId, SaveKind};
 const MINUTE_MS: u64 = 60 * 1000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// How long daily and displaced saves are kept, unless the operator says otherwise.
+/// The default retention of daily and displaced saves.
 pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
 const RECENT_MAX: usize = 10;
 const DISPLACED_MAX: usize = 20;
-/// Bounds a manifest's list whatever `keep_ms` is. It holds a year of daily saves; the oldest go first.
+/// The limit on a manifest's list, enough for a year of daily saves. The oldest are dropped first.
 const EARLIER_MAX: usize = 366 + 25 + 61 + 2 * RECENT_MAX + 2 * DISPLACED_MAX;
 
 fn displaces(kind: SaveKind) -> bool {
@@ -66,14 +66,14 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
     expiries
 }
 
-/// The saves of its list that `head` still keeps at `now_ms`, newest first, with their expiry times.
+/// Returns the saves in `list` that `head` keeps at `now_ms`, newest first, with their expiry times.
 pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec<(Save, u64)> {
     let mut kept = expiries(head.id, head.kind, list, keep_ms);
     kept.retain(|(_, until_ms)| *until_ms > now_ms);
     kept
 }
 
-/// The list for a new save's manifest, from its parent followed by the parent's list.
+/// Builds a new manifest's list of earlier saves. `lineage` is the parent, then the parent's list.
 pub(crate) fn earlier(lineage: &[Save], new: &NewSave) -> Vec<Save> {
     let expiries = expiries(new.id, new.kind, lineage, new.keep_ms).into_iter();
     let kept = expiries.filter(|(save, until_ms)| Some(save) == lineage.first() || *until_ms > new.now_ms);

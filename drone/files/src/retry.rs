@@ -1,7 +1,7 @@
 //! The only place that retries a store's failed requests.
 //!
-//! A transient failure of S3 gets two quick retries. A store with a [`RetryBudget`] also retries any failure
-//! through a fault of a few seconds, but not during one that lasts.
+//! A transient S3 failure gets two quick retries. With a [`RetryBudget`], any failure is also retried during
+//! the first few seconds of an outage.
 
 use crate::error::{FilesError, Result};
 use holdfast_types::backoff::{Backoff, jittered};
@@ -9,17 +9,17 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Well within the time for which a proxy holds a response.
+/// How long an outage is retried. This is well within the time for which a proxy holds a response.
 const FAULT_MAX: Duration = Duration::from_secs(8);
-/// Nobody waits for a deletion, and one that is refused has to be reported.
+/// Deletions give up sooner: nothing waits for them, and a refusal must be reported.
 const DELETE_FAULT_MAX: Duration = Duration::from_secs(3);
-/// Enough to hide a closed connection or a brief overload.
+/// Enough retries to hide a closed connection or a brief overload.
 const QUICK_RETRIES_MAX: u32 = 2;
-/// Counted from the request's first failure.
+/// The time limit for quick retries, from the request's first failure.
 const QUICK_RETRIES_TIMEOUT: Duration = Duration::from_secs(3);
 const PAUSES: Backoff = Backoff::from_ms(100, 1_000);
 
-/// A store can refuse one kind and serve the others.
+/// Outages are tracked per kind of request, since a store can refuse one kind and serve the others.
 #[derive(Clone, Copy)]
 pub(crate) enum RequestKind {
     Read,
@@ -32,9 +32,9 @@ pub(crate) struct RetryBudget(Mutex<Faults>);
 
 #[derive(Default)]
 struct Faults {
-    /// A store that has never worked is more likely set up wrongly.
+    /// Whether a request has ever succeeded. If not, the store is probably misconfigured.
     has_worked: bool,
-    /// For each kind, the first failure since its last success.
+    /// For each [`RequestKind`], the time of the first failure since the last success.
     since: [Option<Instant>; 3],
 }
 
@@ -44,7 +44,7 @@ impl Faults {
         self.has_worked = true;
     }
 
-    /// Returns whether to retry. A request keeps `own_since` because others may succeed meanwhile.
+    /// Returns whether to retry. `own_since` is per request, so other requests' successes can't reset it.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
         let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_FAULT_MAX } else { FAULT_MAX };

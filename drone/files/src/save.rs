@@ -1,4 +1,4 @@
-//! The saves that need no stop: of a directory at rest, of an archive, and of another save.
+//! Saves that need no stop: of a directory without writers, of an archive, and of another save.
 
 use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
 use crate::capture::{Capture, cost};
@@ -26,9 +26,9 @@ use std::io::{self, Read};
 use std::path::Path;
 
 impl KeyStore {
-    /// Saves `dir`, which nothing may change meanwhile. It leaves out sockets, devices and mount points.
+    /// Saves `dir`, which must not change meanwhile. Skips sockets, devices and mount points.
     ///
-    /// Reads every byte regardless of `live`, and counts the changes that the last backend's saves missed.
+    /// Always reads every byte. `live` is only used to count the changes that live saves missed.
     pub async fn save(
         &self,
         dir: &Path,
@@ -41,7 +41,7 @@ impl KeyStore {
         self.save_unless_equal(dir, exclude, live, new, may_skip, progress).await?.ok_or_else(cancelled)
     }
 
-    /// As [`Self::save`], but `may_skip` writes nothing if `dir` equals a fully stored parent.
+    /// Like [`Self::save`], but with `may_skip`, writes nothing if `dir` equals a fully stored parent.
     pub async fn save_unless_equal(
         &self,
         dir: &Path,
@@ -53,7 +53,7 @@ impl KeyStore {
     ) -> Result<Option<Save>> {
         let (transfer, _cancel) = SAVES.enter(self, progress).await;
         let audited = transfer.clone();
-        // The save itself reports what cannot be read.
+        // Ignore errors of the audit: the save itself reports unreadable files.
         let audit = move || {
             Ok(live.filter(LiveFiles::has_saved).and_then(|it| it.audit_at_end(|| audited.step(0)).ok()))
         };
@@ -72,7 +72,7 @@ impl KeyStore {
         };
         let mut writer = SaveWriter::new(self, new, base.parent(&new), transfer).await?;
         let written = match writer.write(source(base.catalog, believed, may_skip)).await {
-            // A chunk that had to move out of one of the parent's objects could not be read.
+            // Compaction could not read a chunk from one of the parent's objects.
             Err(FilesError::Damaged(error)) => {
                 tracing::warn!(error, "saving every block again, since the previous save is damaged");
                 let may_skip = false;
@@ -102,10 +102,10 @@ impl KeyStore {
         Ok(written.ok_or_else(cancelled)?.0.save)
     }
 
-    /// Writes a save that has the content and the time of `from`, or an empty one. It copies no chunk.
+    /// Writes a save with the content and time of `from`, or an empty save. Copies no chunk.
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
-        // A start may wait for this, so it must not queue behind saves.
+        // Use the download lane: a backend's start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
@@ -144,7 +144,7 @@ impl KeyStore {
     async fn write_empty(&self, new: NewSave) -> Result<Save> {
         let (objects, tree) = format1::encode_tree(Tree::empty(new.now_ms), &[])?;
         let earlier = self.earlier(None, &new).await?;
-        // A key that goes on without any save has nothing of any time.
+        // An empty save that is not a deletion reflects no point in time.
         let as_of_ms = if new.kind == SaveKind::Delete { new.now_ms } else { 0 };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, bytes: 0, files: 0 };
         self.put_manifest(save, earlier, NewListing::Whole { objects, tree }, Default::default()).await?;
@@ -155,7 +155,7 @@ impl KeyStore {
     }
 }
 
-/// The source of a save at a backend's end.
+/// Reads every file of a directory without writers. With `may_skip`, returns `None` if nothing changed.
 fn read_all(
     key: &KeyStore,
     new: &NewSave,

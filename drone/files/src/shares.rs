@@ -1,7 +1,7 @@
-//! A semaphore that gives each client only a share, so that none can keep the others out.
+//! A fair semaphore that limits each client to a share, so that no client can starve the others.
 //!
-//! A client is whatever the caller counts by: a namespace, an address, an access token or a host. Waiting
-//! clients are served round-robin, and the waiters of one client in order.
+//! A client can be a namespace, an address, an access token or a host. Waiting clients are served
+//! round-robin, and each client's waiters in order.
 
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
@@ -9,19 +9,19 @@ use std::hash::Hash;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// Permits for clients of type `C`. Clones draw on the same permits.
+/// A pool of permits for clients of type `C`. Clones share the pool.
 #[derive(Debug, Clone)]
 pub struct Shares<C: Clone + Eq + Hash = String>(Arc<Mutex<Ledger<C>>>);
 
 #[derive(Debug)]
 struct Ledger<C: Clone + Eq + Hash> {
-    /// The most that one client holds. A request for more gets this much.
+    /// The most permits that one client may hold. Larger requests are clamped to this.
     share_max: usize,
     /// Whether shares shrink as the permits run out: see [`Shares::new`].
     keeps_reserve: bool,
     free: usize,
     held: HashMap<C, usize>,
-    /// The client that is served next comes first.
+    /// Each client's waiters, in round-robin order.
     queues: VecDeque<(C, VecDeque<Waiter<C>>)>,
 }
 
@@ -31,7 +31,7 @@ struct Waiter<C: Clone + Eq + Hash> {
     grant: oneshot::Sender<Share<C>>,
 }
 
-/// Permits that a client holds until this is dropped.
+/// A client's permits, released on drop.
 #[derive(Debug)]
 pub struct Share<C: Clone + Eq + Hash = String> {
     shares: Shares<C>,
@@ -54,7 +54,7 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
         }
     }
 
-    /// Takes the next waiter that can be served out of its queue.
+    /// Dequeues the next waiter that can be served.
     fn next(&mut self) -> Option<(C, Waiter<C>)> {
         self.queues.retain_mut(|(_, waiters)| {
             while waiters.pop_front_if(|waiter| waiter.grant.is_closed()).is_some() {}
@@ -69,8 +69,8 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
 }
 
 impl Shares {
-    /// A client that holds permits gets more only while a third of what it then holds stays free. So one
-    /// alone can use three quarters, and a newcomer does not wait for transfers that may take minutes.
+    /// Creates a pool in which a client that holds permits gets more only while a third of its new total
+    /// stays free. One client can thus use three quarters, and a newcomer need not wait for long transfers.
     pub fn new(capacity: usize) -> Self {
         let shares = Self::fixed(capacity, (capacity * 3 / 4).max(1));
         shares.0.lock().keeps_reserve = true;
@@ -79,13 +79,13 @@ impl Shares {
 }
 
 impl<C: Clone + Eq + Hash> Shares<C> {
-    /// Each client gets up to `share_max` permits, while any are free. `share_max` must not be 0.
+    /// Creates a pool in which each client gets up to `share_max` permits. `share_max` must not be 0.
     pub fn fixed(capacity: usize, share_max: usize) -> Self {
         let (held, queues) = Default::default();
         Self(Arc::new(Mutex::new(Ledger { share_max, keeps_reserve: false, free: capacity, held, queues })))
     }
 
-    /// An amount above the largest share counts as that share. Cancel-safe.
+    /// Waits for `amount` permits, clamped to the largest share. Cancel-safe.
     pub async fn acquire(&self, client: impl Into<C>, amount: usize) -> Share<C> {
         let client = client.into();
         loop {
@@ -95,7 +95,7 @@ impl<C: Clone + Eq + Hash> Shares<C> {
                 let waiter = Waiter { amount: amount.min(ledger.share_max), grant };
                 match ledger.queues.iter_mut().find(|(of, _)| *of == client) {
                     Some((_, waiters)) => {
-                        // Cancelled waiters must not pile up behind one that still waits.
+                        // Prune cancelled waiters, which would otherwise pile up behind a live one.
                         if waiters.len() == waiters.capacity() {
                             waiters.retain(|waiter| !waiter.grant.is_closed());
                         }
@@ -105,14 +105,13 @@ impl<C: Clone + Eq + Hash> Shares<C> {
                 }
             }
             self.serve();
-            // A waiter that is alive is never dropped, so this does not repeat.
+            // The sender of a live waiter is never dropped, so the loop runs only once.
             if let Ok(share) = granted.await {
                 return share;
             }
         }
     }
 
-    /// Returns `None` if [`Self::acquire`] would wait.
     pub fn try_acquire(&self, client: impl Into<C>, amount: usize) -> Option<Share<C>> {
         let client = client.into();
         let ledger = &mut *self.0.lock();
@@ -132,7 +131,7 @@ impl<C: Clone + Eq + Hash> Shares<C> {
             let mut ledger = self.0.lock();
             let Some((client, Waiter { amount, grant })) = ledger.next() else { return };
             let share = self.take(&mut ledger, client, amount);
-            // A share that arrives too late is dropped, which takes the lock.
+            // Unlock first: if the waiter is gone, dropping its share takes the lock again.
             drop(ledger);
             drop(grant.send(share));
         }
@@ -140,7 +139,6 @@ impl<C: Clone + Eq + Hash> Shares<C> {
 }
 
 impl<C: Clone + Eq + Hash> Share<C> {
-    /// Gives back what exceeds this amount.
     pub(crate) fn shrink_to(&mut self, amount: usize) {
         let excess = self.amount.saturating_sub(amount);
         self.amount -= excess;

@@ -1,4 +1,4 @@
-//! Keeps the new chunks of a capture until they are uploaded, because a stop must not wait for the store.
+//! Buffers a capture's new chunks until they are uploaded, so that a stop never waits for the store.
 
 use crate::chunk::Hash;
 use crate::error::{FilesError, Result};
@@ -8,9 +8,9 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use tempfile::SpooledTempFile;
 
-/// A larger spool is a file without a name.
+/// A spool above this size spills to an unnamed temporary file.
 const MEMORY_BYTES_MAX: usize = 1 << 20;
-/// A spool leaves a twentieth of the disk free for other keys, up to this.
+/// A spool leaves 5 % of the disk free for other keys, but no more than this.
 const SPARED_BYTES_MAX: u64 = 512 << 20;
 const CHECK_EVERY_BYTES: u64 = 256 << 10;
 
@@ -22,7 +22,7 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// A large one is created beside `dir`.
+    /// Creates a spool that spills to the parent directory of `dir`.
     pub fn beside(dir: &Path) -> Self {
         let folder = dir.parent().unwrap_or(dir).to_owned();
         let file = tempfile::spooled_tempfile_in(MEMORY_BYTES_MAX, &folder);
@@ -33,7 +33,7 @@ impl Spool {
         self.bytes
     }
 
-    /// Must not be called after [`Self::read`].
+    /// Appends a chunk unless the spool has it. Must not be called after [`Self::read`].
     pub fn add(&mut self, hash: Hash, data: &[u8]) -> Result<()> {
         if let Entry::Vacant(vacant) = self.starts.entry(hash) {
             let end = self.bytes + data.len() as u64;

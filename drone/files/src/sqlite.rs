@@ -8,12 +8,12 @@ const HEADER: [u8; 16] = *b"SQLite format 3\0";
 pub(crate) const INDEX_SUFFIX: &[u8] = b"-shm";
 const LOG_SUFFIX: &[u8] = b"-wal";
 
-/// Whether this names a database's WAL index, which SQLite rebuilds on the first open.
+/// Returns true if `name` is a database's WAL index, which SQLite rebuilds on the first open.
 pub(crate) fn is_index(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     name.strip_suffix(INDEX_SUFFIX).is_some_and(|database| is_database(dir, database))
 }
 
-/// Whether this is the name of a database's WAL. An empty one means the same as none.
+/// Returns true if `name` is a database's WAL. An empty WAL is equivalent to a missing one.
 pub(crate) fn is_log(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     name.strip_suffix(LOG_SUFFIX).is_some_and(|database| is_database(dir, database))
 }
@@ -21,7 +21,7 @@ pub(crate) fn is_log(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
 fn is_database(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
     let is_regular = |(_, stat): (_, rustix::fs::Stat)| crate::disk::file_type(&stat).is_file();
     let mut header = [0; HEADER.len()];
-    // Opening a FIFO would release a writer that waits for a reader.
+    // Check the type first: opening a FIFO would unblock a writer that waits for a reader.
     crate::disk::inspect(dir, name).is_ok_and(|found| found.is_some_and(is_regular))
         && matches!(open_file(dir, name), Ok(Some((file, _))) if file.read_exact_at(&mut header, 0).is_ok())
         && header == HEADER

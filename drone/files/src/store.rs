@@ -1,4 +1,4 @@
-//! A store of any kind: its URL, its single requests, and their counts.
+//! The common front end of all kinds of store, with retries, timeouts and request statistics.
 
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterAccess, Controllers, FILES_PATH};
@@ -15,14 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The longest request to a `file://` store, whose file system may hang.
+/// The request timeout for a `file://` store, whose file system may hang.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Messages go into the Raft log, which bounds their size.
+/// The size limit of an error message, which is stored in the Raft log.
 const MESSAGE_BYTES_MAX: usize = 480;
-/// The part of that for the store's URL, which leaves room for a server's message.
+/// The size limit of the URL in an error message, which leaves room for the server's text.
 const SHOWN_URL_BYTES_MAX: usize = 100;
 
-/// What a [`Store`] and its clones have done since it was opened. Retries and pages are not counted.
+/// The request counters of a [`Store`] and its clones. Retries and pages of listings are not counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
     pub requests: u64,
@@ -36,11 +36,11 @@ pub struct Stats {
 pub struct Store {
     url: Arc<str>,
     objects: Arc<dyn Objects>,
-    /// The same, if it is a bucket or a directory.
+    /// The concrete type of `objects`, if the store is a bucket or a directory.
     pub(crate) bucket: Option<Arc<Bucket>>,
     stats: Arc<Mutex<Stats>>,
     retry_budget: Option<Arc<RetryBudget>>,
-    /// Each request in flight holds a receiver.
+    /// Counts requests in flight: each holds a receiver.
     waiting: watch::Sender<()>,
 }
 
@@ -59,7 +59,6 @@ impl Store {
         Self::open_with(url, variables)
     }
 
-    /// Like [`Self::open`], with these variables in place of the environment.
     pub fn open_with(url: &str, variables: impl IntoIterator<Item = (String, String)>) -> Result<Self> {
         if is_cluster_store(url) {
             return Err(FilesError::Invalid(format!(
@@ -75,12 +74,12 @@ impl Store {
         Ok(Self::of(CLUSTER_STORE, Arc::new(Controllers::new(access, FILES_PATH)?)))
     }
 
-    /// The code of one template, through the controllers. `template` must be a valid name.
+    /// Opens the store of a template's code, through the controllers. `template` must be a valid name.
     pub fn of_code(access: ClusterAccess, template: &str) -> Result<Self> {
         Ok(Self::of("", Arc::new(Controllers::new(access, &format!("/ctrl/templates/{template}/code"))?)))
     }
 
-    /// A store with these objects. Its errors name the URL, unless that is empty.
+    /// Wraps `objects` as a store. Its errors include `url`, unless that is empty.
     pub fn of(url: &str, objects: Arc<dyn Objects>) -> Self {
         Self {
             url: url.into(),
@@ -92,18 +91,17 @@ impl Store {
         }
     }
 
-    /// Retries its requests through a fault of a few seconds.
+    /// Enables retries during outages of a few seconds.
     #[must_use]
     pub fn with_retry_budget(self) -> Self {
         Self { retry_budget: Some(Arc::default()), ..self }
     }
 
-    /// The normalised URL, by which the cluster tells stores apart.
+    /// Returns the normalised URL, which identifies the store in the cluster.
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// The directory of a `file://` store.
     pub fn directory(&self) -> Option<&std::path::Path> {
         self.bucket.as_ref()?.root.as_deref()
     }
@@ -112,12 +110,11 @@ impl Store {
         *self.stats.lock()
     }
 
-    /// Whether a request is in flight. Each has a timeout, and shows no [`crate::Progress`] until it ends.
+    /// Returns true if a request is in flight. Each has a timeout, but no [`crate::Progress`] until it ends.
     pub fn is_busy(&self) -> bool {
         self.waiting.receiver_count() > 0
     }
 
-    /// The part of the store that belongs to one key.
     pub fn key(&self, namespace: &str, name: &str) -> KeyStore {
         KeyStore {
             store: self.clone(),
@@ -126,13 +123,11 @@ impl Store {
         }
     }
 
-    /// Creates the directory of a `file://` store.
     pub(crate) async fn create(&self) -> Result<()> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
         bucket.create().await.map_err(|error| self.located(error))
     }
 
-    /// Fails if a `file://` store was never claimed.
     pub(crate) async fn require_root(&self) -> Result<()> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
         bucket.require_root().await.map_err(|error| self.located(error))
@@ -142,7 +137,7 @@ impl Store {
         self.uploading(pieces, |pieces| self.objects.put(folder, name, pieces)).await
     }
 
-    /// Reads an object, or as much of the range as it has. A missing object is [`FilesError::Damaged`].
+    /// Reads an object, or `range` of it up to its end. A missing object is [`FilesError::Damaged`].
     pub(crate) async fn read(&self, folder: &Folder, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         let missing = || FilesError::Damaged(format!("the object {}/{name} is missing", folder.path()));
         let get = || async { self.objects.get(folder, name, range.clone()).await?.ok_or_else(missing) };
@@ -151,12 +146,10 @@ impl Store {
         Ok(bytes)
     }
 
-    /// The names and sizes of the objects in a folder.
     pub(crate) async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
         self.retried(RequestKind::Read, || self.objects.list(folder)).await
     }
 
-    /// Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, folder: &Folder, name: &str) -> Result<()> {
         self.retried(RequestKind::Delete, || self.objects.delete(folder, name)).await
     }
@@ -181,7 +174,7 @@ impl Store {
     pub(crate) async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         self.stats.lock().requests += 1;
         let _waiting = self.waiting.subscribe();
-        // The others have their own timeouts, which allow for a slow link.
+        // Other stores have their own timeouts, which allow for a slow link.
         let limit = if self.directory().is_some() { DIRECTORY_TIMEOUT } else { Duration::MAX };
         let result = tokio::time::timeout(limit, request).await;
         let result = result.unwrap_or_else(|_| Err(FilesError::Store(format!("no response for {limit:?}"))));
@@ -210,13 +203,12 @@ pub struct KeyStore {
 }
 
 impl KeyStore {
-    /// For writing one save, whose manifest is left in `held` if that takes it. It counts as uploaded.
+    /// Buffers the next save's manifest in `held` if it fits. The manifest still counts as uploaded.
     #[must_use]
     pub fn holding(self, held: Arc<HeldManifest>) -> Self {
         Self { held: Some(held), ..self }
     }
 
-    /// The key's namespace and name.
     pub fn names(&self) -> (&str, &str) {
         match &self.folder {
             Folder::Key { namespace, name } => (namespace, name),
@@ -224,7 +216,7 @@ impl KeyStore {
         }
     }
 
-    /// Succeeds once the object is durable.
+    /// Writes an object, and returns once it is durable.
     pub async fn put(&self, object: ObjectName, pieces: Vec<Bytes>) -> Result<()> {
         if let Some(held) = &self.held {
             held.note_pack();
@@ -244,17 +236,16 @@ impl KeyStore {
         self.store.uploading(pieces, |pieces| self.store.objects.put_save(&self.folder, &name, pieces)).await
     }
 
-    /// See [`Objects::link`].
     pub(crate) async fn link(&self, source: &Self, names: Vec<(String, String)>) -> Result<bool> {
         self.store.counted(self.store.objects.link(&source.folder, &self.folder, names)).await
     }
 
-    /// Reads an object, or as much of the range as it has. A missing object is [`FilesError::Damaged`].
+    /// Reads an object, or `range` of it up to its end. A missing object is [`FilesError::Damaged`].
     pub async fn get(&self, object: ObjectName, range: Option<Range<u64>>) -> Result<Bytes> {
         self.store.read(&self.folder, &object.to_string(), range).await
     }
 
-    /// The key's objects and their sizes, in ascending order. Names that Holdfast does not write are ignored.
+    /// Lists the key's objects and their sizes in ascending order, ignoring foreign names.
     pub async fn list(&self) -> Result<Vec<(ObjectName, u64)>> {
         let names = self.store.list(&self.folder).await?;
         let mut objects: Vec<_> =
@@ -263,13 +254,12 @@ impl KeyStore {
         Ok(objects)
     }
 
-    /// Returns `None` if the object is missing.
     pub async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
         let name = object.to_string();
         self.store.retried(RequestKind::Read, || self.store.objects.size(&self.folder, &name)).await
     }
 
-    /// The same for many objects, each of which counts as a request.
+    /// Returns the size of each object, or `None` if it is missing. Each object counts as a request.
     pub(crate) async fn sizes(&self, objects: impl Iterator<Item = ObjectName>) -> Result<Vec<Option<u64>>> {
         let names: Vec<String> = objects.map(|object| object.to_string()).collect();
         let Some(others) = names.len().checked_sub(1) else { return Ok(Vec::new()) };
@@ -277,7 +267,6 @@ impl KeyStore {
         self.store.retried(RequestKind::Read, || self.store.objects.sizes(&self.folder, names.clone())).await
     }
 
-    /// Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, object: ObjectName) -> Result<()> {
         self.store.delete(&self.folder, &object.to_string()).await
     }

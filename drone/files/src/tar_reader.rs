@@ -9,14 +9,13 @@ use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
 pub(crate) const HEADER_BYTES: usize = 512;
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
-/// The most zeros after the end of an archive, so that an endless input ends too.
+/// The limit on zero padding after an archive, so that an endless input is rejected.
 const PADDING_BYTES_MAX: u64 = 1 << 30;
-/// The most bytes of long names and pax records for one member.
+/// The limit on the long names and pax records of one member.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
-/// The most segments of one sparse file. An export has at most one for each block.
+/// The limit on a sparse file's segments. An export has at most one for each block.
 const SEGMENTS_MAX: usize = 300_000;
 
-/// All that an archive says of one member.
 pub(crate) struct Member {
     pub entry_type: EntryType,
     pub path: Vec<u8>,
@@ -26,15 +25,15 @@ pub(crate) struct Member {
     pub gid: u64,
     /// Nanoseconds since 1970.
     pub mtime: i128,
-    /// With holes.
+    /// The file's size, including holes.
     pub size: u64,
-    /// The offset and the length of each part of the file that follows in the archive, in ascending order.
+    /// The (offset, length) of each data segment that follows in the archive, in ascending order.
     pub segments: Vec<(u64, u64)>,
 }
 
 pub(crate) struct TarReader<R> {
     from: BufReader<R>,
-    /// The bytes of the current member that have not been read, with its padding.
+    /// The unread bytes of the current member, including its padding.
     unread: u64,
 }
 
@@ -54,7 +53,6 @@ pub(crate) fn read_error(error: io::Error) -> FilesError {
     }
 }
 
-/// Whether `block` is a header with the right checksum.
 pub(crate) fn is_header(block: &[u8]) -> bool {
     let Ok(block) = <[u8; HEADER_BYTES]>::try_from(block) else { return false };
     let mut header = Header::new_old();
@@ -64,7 +62,7 @@ pub(crate) fn is_header(block: &[u8]) -> bool {
     stated.is_ok_and(|stated| header.cksum().ok() == Some(stated))
 }
 
-/// Reads to the end of the input. Returns false if that is anything but a bounded run of zeros.
+/// Reads to the end of the input. Returns false unless the rest is a bounded run of zeros.
 pub(crate) fn read_padding(from: impl BufRead) -> io::Result<bool> {
     let mut from = from.take(PADDING_BYTES_MAX);
     loop {
@@ -82,13 +80,12 @@ impl<R: Read> TarReader<R> {
         Self { from: BufReader::with_capacity(BUFFER_BYTES, from), unread: 0 }
     }
 
-    /// Reads data of the current member.
     pub fn read(&mut self, into: &mut [u8]) -> Result<()> {
         self.unread = self.unread.checked_sub(into.len() as u64).ok_or_else(|| malformed(()))?;
         self.from.read_exact(into).map_err(read_error)
     }
 
-    /// Skips the rest of the current member. At the end marker, reads all input and returns `None`.
+    /// Advances to the next member. At the end marker, drains the input and returns `None`.
     pub fn next_member(&mut self) -> Result<Option<Member>> {
         let (mut records, mut extension_bytes) = (Vec::new(), 0u64);
         while let Some(header) = self.next_header()? {
@@ -115,11 +112,11 @@ impl<R: Read> TarReader<R> {
                 None if entry_type == EntryType::XHeader => {
                     records.extend(pax_records(&data).ok_or(()).map_err(malformed)?)
                 }
-                // Global records are comments in practice, such as the commit of `git archive`.
+                // Ignore global records. In practice they are comments, such as `git archive`'s commit id.
                 None => {}
             }
         }
-        // The checksum of a compressed archive comes last.
+        // Drain the input, since a compressed archive's checksum comes last.
         if !read_padding(&mut self.from).map_err(read_error)? {
             return Err(invalid(
                 "data follows its end marker, so it is corrupt or several archives in one; unpack it with \
@@ -253,7 +250,7 @@ fn number(text: &[u8]) -> Result<u64> {
     str::from_utf8(text).map_err(malformed)?.parse().map_err(malformed)
 }
 
-/// Each record is `LENGTH KEY=VALUE` and a newline.
+/// Parses pax records into (key, value). Each is `LENGTH KEY=VALUE` and a newline.
 fn pax_records(mut data: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut records = Vec::new();
     while !data.is_empty() {
@@ -267,7 +264,7 @@ fn pax_records(mut data: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     Some(records)
 }
 
-/// Parses decimal seconds, which may be negative.
+/// Parses decimal seconds, which may be negative, into nanoseconds.
 fn nanoseconds(text: &[u8]) -> Option<i128> {
     let text = str::from_utf8(text).ok()?;
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));

@@ -1,11 +1,11 @@
-//! Keeps one namespace's excess from saturating the CPUs, the disk and the link that another one is using.
+//! Throttles a namespace that would saturate the CPUs, disk or link that another namespace is using.
 //!
 //! Fair queues are not enough, since the queues that matter are the kernel's and the network's. So while
 //! another namespace is *active* (someone has recently waited for one of its starts or saves), a namespace
 //! uploads one pack at a time. If the machine is busy too, it runs only a few starts and downloads at a time,
 //! with cooldowns between them. A namespace that is alone is never throttled.
 //!
-//! Each namespace has permits of its own, so none waits for what another one holds.
+//! Each namespace has its own permits, so it never waits for another namespace's.
 
 use crate::machine_load::MachineLoad;
 use parking_lot::Mutex;
@@ -15,11 +15,11 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A namespace is active for so long after someone has waited for it.
+/// A namespace stays active for this long after a client has waited for it.
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
-/// Packs go at full speed for this long, which covers most wakes. An equally long pause resets the timer.
+/// Packs are unthrottled for this long, which covers most wakes. An equally long pause resets the timer.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// A start or download that takes longer is not limited by this machine, and releases its permit.
+/// A start or download releases its permit after this long, since this machine is not its bottleneck.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 /// After work that had to queue, its permit cools down for this multiple of the work's duration.
 const COOLDOWN_FACTOR: u32 = 2;
@@ -32,7 +32,6 @@ static DRONE: LazyLock<Throttle> = LazyLock::new(|| {
     Throttle::new(std::thread::available_parallelism().map_or(1, usize::from), move || load.lock().is_busy())
 });
 
-/// The kinds of work that are throttled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Load {
     Start,
@@ -40,7 +39,6 @@ pub enum Load {
     PackUpload,
 }
 
-/// A permit from the throttle, released on drop.
 #[derive(Default)]
 pub struct ThrottlePermit {
     _holds: Option<oneshot::Sender<()>>,
@@ -48,13 +46,12 @@ pub struct ThrottlePermit {
 }
 
 impl ThrottlePermit {
-    /// Waits until the namespace may go on.
     pub async fn take(namespace: &str, load: Load) -> Self {
         DRONE.take(namespace, load).await
     }
 }
 
-/// Says that someone waits for a namespace's small work, until it is dropped.
+/// A guard that marks a client as waiting for a namespace's start or small save.
 pub struct Awaited {
     _count: Arc<()>,
     throttle: Throttle,
@@ -82,16 +79,16 @@ struct Throttle {
 
 #[derive(Default)]
 struct State {
-    /// When each namespace was last waited for. Each [`Awaited`] has a clone of the second value.
+    /// When each namespace was last waited for, and an `Arc` whose clones count its [`Awaited`] guards.
     active: HashMap<String, (Instant, Arc<()>)>,
     loads: HashMap<String, NamespaceLoad>,
 }
 
 struct NamespaceLoad {
-    /// For starts and downloads, which cost CPU and disk.
+    /// Permits for starts and downloads, which cost CPU and disk.
     local: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
-    /// When its present series of packs began, and when its latest pack did.
+    /// The start times of the first and the latest pack in the current burst.
     packs: Option<(Instant, Instant)>,
 }
 
@@ -134,7 +131,7 @@ impl Throttle {
         }
     }
 
-    /// Whether another namespace is active, and has at least `waiters_min` [`Awaited`] guards now.
+    /// Returns true if another namespace is active and has at least `waiters_min` [`Awaited`] guards.
     fn has_neighbour(&self, namespace: &str, waiters_min: usize) -> bool {
         self.state.lock().active.iter().any(|(other, (at, count))| {
             other != namespace && at.elapsed() < ACTIVE_FOR && Arc::strong_count(count) > waiters_min
@@ -145,7 +142,7 @@ impl Throttle {
         self.has_neighbour(namespace, 0) && (load == Load::PackUpload || (self.is_busy)())
     }
 
-    /// Returns `None` for a pack that goes at full speed.
+    /// Returns the namespace's semaphore for `load`, or `None` for a pack early in a burst.
     fn permits(&self, namespace: &str, load: Load) -> Option<Arc<Semaphore>> {
         let now = Instant::now();
         let state = &mut *self.state.lock();
@@ -197,7 +194,7 @@ impl Throttle {
     }
 }
 
-/// Keeps the permit until the result is dropped, and for its cooldown.
+/// Holds `permit` until the returned sender is dropped, and then for the cooldown.
 fn hold(permit: OwnedSemaphorePermit, load: Load, cooldown_factor: u32) -> oneshot::Sender<()> {
     let (holds, ended) = oneshot::channel();
     let began = Instant::now();

@@ -1,8 +1,8 @@
-//! Decides from the progress of the transfers on one link which of them may begin, and which have stalled.
+//! Admission control and stall detection for the transfers on one link, based on their progress.
 //!
-//! Transfers that share a slow link starve each other for many seconds, and a controller makes some wait for
-//! others. So a slow transfer's progress also counts for those that began with it or after it. That cannot
-//! keep a stalled one waiting forever, since no new transfer counts for it.
+//! Transfers on a slow link can starve each other for many seconds, and a controller queues some behind
+//! others. A slow transfer's progress therefore also counts for transfers that began with or after it. A
+//! stalled transfer still times out eventually, since later transfers never count for it.
 
 use crate::objects::ObjectName;
 use std::collections::BTreeMap;
@@ -10,33 +10,32 @@ use std::ops::Range;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A smaller transfer never waits for its turn.
+/// A transfer below this size is never queued.
 const SMALL_BYTES: u64 = 32 << 10;
-/// What a small save has at most.
+/// The size limit of the queues for small saves. Larger transfers use the queues for packs.
 const MEDIUM_BYTES_MAX: u64 = 512 << 10;
-/// One more transfer may run for each such part of the link's rate.
+/// One concurrent transfer is allowed for each multiple of this rate that the link achieves.
 const SHARE_BYTES_PER_SECOND: u64 = 128 << 10;
-/// How many run besides those, so that the link is not idle while one waits for its response.
+/// Extra concurrent transfers, which keep the link busy while others wait for a response.
 const SPARE_TRANSFERS: usize = 2;
-/// The limit for packs until the rate is known. It is more than one save has buffers for.
+/// The concurrency limit for packs until the rate is known. It exceeds what one save can buffer.
 const FIRST_LIMIT: usize = 8;
-/// A transfer that has been moving for this long is limited by the link.
+/// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
-/// A longer pause is not time spent moving: the server may have ignored one attempt and taken the next.
+/// A longer pause does not count as moving time: the server may have ignored an attempt.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Transfers that begin within this time may reach the server in any order.
+/// Transfers that begin within this interval may reach the server in any order.
 const TOGETHER: Duration = Duration::from_secs(1);
-/// A transfer without progress for this long gives up its turn, so that it holds up no other.
+/// A transfer without progress for this long stops counting against the concurrency limit.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 const ADVANCING_MAX: Duration = Duration::from_secs(10);
-/// An upload gets at least the time that it needs at this rate: a proxy on the way may acknowledge it all.
+/// An upload's timeout allows for this rate, since a proxy may acknowledge all data before forwarding it.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
-/// How long the other side may acknowledge nothing of what waits in the socket.
+/// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bounds a request that trickles: it gets this long, and a millisecond for each byte that has moved.
+/// The time limit of a trickling request. Each byte moved adds a millisecond.
 const TRICKLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The bytes that a request is expected to move.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Payload {
     Small,
@@ -45,7 +44,7 @@ pub(crate) enum Payload {
 }
 
 impl Payload {
-    /// A manifest counts as small whatever the range, since most are, and a start waits for it.
+    /// Classifies a read. Manifests always count as small, since most are, and a start waits for them.
     pub fn of_read(object: &str, range: Option<&Range<u64>>) -> Self {
         if ObjectName::parse(object).is_none_or(|object| object.part == 0) {
             return Self::Small;
@@ -53,7 +52,7 @@ impl Payload {
         Self::Download(range.map_or(u64::MAX, |range| range.end.saturating_sub(range.start)))
     }
 
-    /// An index into [`Traffic::queues`]. Packs have their own, so that no small save waits behind them.
+    /// Returns an index into [`Traffic::queues`]. Packs have separate queues, so they delay no small save.
     fn queue(self) -> Option<usize> {
         let (first, bytes) = match self {
             Self::Small => return None,
@@ -67,7 +66,7 @@ impl Payload {
 #[derive(Debug)]
 struct Queue {
     limit: usize,
-    /// What its transfers have moved altogether.
+    /// The total bytes that this queue's transfers have moved.
     bytes: u64,
 }
 
@@ -80,7 +79,7 @@ struct Flow {
     first_moved_at: Option<Instant>,
     moved_at: Instant,
     moving_time: Duration,
-    /// As `moved_at`, with the progress of those that it may be waiting for.
+    /// The last progress of this transfer, or of a transfer that it may be queued behind.
     alive_at: Instant,
     advancing_until: Instant,
 }
@@ -89,7 +88,6 @@ struct Flow {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Wait {
     pub since: Instant,
-    /// How long the server may be silent.
     pub timeout: Duration,
     pub upload_bytes: u64,
 }
@@ -108,7 +106,7 @@ pub(crate) enum Stall {
 pub(crate) struct Traffic {
     queues: [Queue; 4],
     last_id: u64,
-    /// The queue of each transfer that has not begun.
+    /// The queue index of each waiting transfer, by id.
     waiting: BTreeMap<u64, usize>,
     running: BTreeMap<u64, Flow>,
 }
@@ -122,7 +120,7 @@ impl Default for Traffic {
 }
 
 impl Traffic {
-    /// Returns the transfer's id. Unless it is small, it waits for [`Self::admit`].
+    /// Registers a transfer and returns its id. Unless it is small, it waits for [`Self::admit`].
     pub fn add(&mut self, payload: Payload, now: Instant) -> u64 {
         self.last_id += 1;
         let id = self.last_id;
@@ -139,7 +137,7 @@ impl Traffic {
         self.running.remove(&id);
     }
 
-    /// Begins the transfers for which there is room, in order. Returns whether there were any.
+    /// Starts waiting transfers in order, up to each queue's limit. Returns true if any has started.
     pub fn admit(&mut self, now: Instant) -> bool {
         if self.waiting.is_empty() {
             return false;
@@ -182,7 +180,6 @@ impl Traffic {
         self.waiting.contains_key(&id)
     }
 
-    /// Notes bytes that have been acknowledged or received.
     pub fn note_progress(&mut self, id: u64, bytes: u64, now: Instant) {
         let Some(flow) = self.running.get_mut(&id) else { return };
         flow.bytes += bytes;
@@ -207,9 +204,9 @@ impl Traffic {
         }
     }
 
-    /// Adjusts the limit to what the queue has moved during this transfer, which had `bytes`.
+    /// Adapts the queue's limit to its throughput during the finished transfer `id` of size `bytes`.
     ///
-    /// Only the time for which it was seen moving can lower the limit, since a slow server is no slow link.
+    /// Only time spent moving data can lower the limit, since a slow server does not imply a slow link.
     pub fn note_success(&mut self, id: u64, bytes: u64, now: Instant) {
         let Some(flow) = self.running.get(&id) else { return };
         let Some(queue) = flow.queue else { return };
@@ -226,13 +223,12 @@ impl Traffic {
         }
     }
 
-    /// From when the wait for a duplicate counts. A small one is cheap, so it does not wait for others.
+    /// Returns the time of the last progress, for hedging. A small transfer counts only its own.
     pub fn quiet_since(&self, id: u64) -> Option<Instant> {
         self.running.get(&id).map(|flow| if flow.queue.is_some() { flow.alive_at } else { flow.moved_at })
     }
 
-    /// Whether beginning again elsewhere would waste progress. The longer a transfer has been moving, the
-    /// longer it may pause.
+    /// Returns true if a restart elsewhere would waste progress. A long transfer may pause for longer.
     pub fn is_advancing(&self, id: u64, now: Instant) -> bool {
         self.running.get(&id).is_some_and(|flow| now < flow.advancing_until)
     }
@@ -241,7 +237,7 @@ impl Traffic {
         self.running.values().any(|flow| flow.moving_time >= SLOW_AFTER && now - flow.moved_at < IDLE_AFTER)
     }
 
-    /// Why to give up, if at all. `has_backlog` says that the socket holds unacknowledged bytes.
+    /// Checks a transfer for a stall. `has_backlog` means that the socket holds unacknowledged bytes.
     pub fn stall(&self, id: u64, wait: Wait, has_backlog: bool, now: Instant) -> Option<Stall> {
         let flow = self.running.get(&id)?;
         let quiet = now - flow.alive_at.max(wait.since);

@@ -4,20 +4,20 @@ use crate::chunk::{Extent, Slots};
 use crate::error::{FilesError, Result};
 use bincode::{Decode, Encode};
 
-/// The most data in one save, without holes and blocks of zeros.
+/// The limit on a save's data, excluding holes and blocks of zeros.
 pub const DATA_BYTES_MAX: u64 = 16 << 30;
-/// The largest size of one file, with its holes.
+/// The size limit of one file, including its holes.
 pub const FILE_BYTES_MAX: u64 = 1 << 47;
-/// The most files, directories and links in one save.
+/// The limit on the files, directories and links in one save.
 pub const ENTRIES_MAX: usize = 200_000;
-/// The most components in a path.
+/// The limit on the components of a path.
 pub const DEPTH_MAX: usize = 128;
-/// The most bytes in the names of all entries and the targets of all symbolic links together.
+/// The limit on the total length of all entry names and symbolic link targets.
 pub const NAMES_BYTES_MAX: usize = 16 << 20;
 
-/// The most extents in one save. Whole blocks alone stay below half of it.
+/// The limit on a save's extents. A save without split blocks stays below half of it.
 pub(crate) const EXTENTS_MAX: usize = 1_000_000;
-/// The number of the root's entry and of its node.
+/// The index of the root's entry and of its node.
 pub(crate) const ROOT: u32 = 0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -35,7 +35,7 @@ impl Kind {
     }
 }
 
-/// An inode. Hard links are entries that share one.
+/// An inode. Hard links are entries that share a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Node {
     pub kind: Kind,
@@ -44,12 +44,11 @@ pub(crate) struct Node {
     pub gid: u32,
     pub mtime_seconds: i64,
     pub mtime_nanos: u32,
-    /// The length of a file.
     pub size: u64,
 }
 
 impl Node {
-    /// A directory of which nothing but its time is known.
+    /// Creates a directory node that is owned by root and has the mtime `now_ms`.
     pub fn directory(mode: u32, now_ms: u64) -> Self {
         let mtime_seconds = (now_ms / 1000) as i64;
         Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0 }
@@ -69,7 +68,7 @@ pub(crate) struct Text {
 
 #[derive(Debug, Clone, Copy, Encode, Decode)]
 pub(crate) struct Entry {
-    /// The entry of its directory, which comes earlier.
+    /// The index of the parent directory's entry, which always comes earlier.
     pub parent: u32,
     pub node: u32,
     pub name: Text,
@@ -84,7 +83,7 @@ pub(crate) struct FileExtent {
 #[derive(Debug)]
 pub(crate) struct Tree {
     pub nodes: Vec<Node>,
-    /// One for each node. It is empty unless that is a symbolic link.
+    /// The link target of each node. Empty unless the node is a symbolic link.
     pub targets: Vec<Text>,
     pub entries: Vec<Entry>,
     pub names: Vec<u8>,
@@ -114,7 +113,6 @@ pub(crate) fn check_size(bytes: u64) -> Result<()> {
     }
 }
 
-/// `depth` is the number of components in a path.
 pub(crate) fn check_depth(depth: usize) -> Result<()> {
     if depth <= DEPTH_MAX {
         Ok(())
@@ -131,7 +129,7 @@ pub(crate) fn check_names(bytes: usize) -> Result<()> {
     }
 }
 
-/// `count` does not include the root.
+/// Checks the number of entries. `count` does not include the root.
 pub(crate) fn check_count(count: usize) -> Result<()> {
     if count <= ENTRIES_MAX {
         Ok(())
@@ -149,14 +147,13 @@ pub(crate) fn is_valid_target(target: &[u8]) -> bool {
 }
 
 impl Tree {
-    /// An empty directory that only root can enter.
+    /// Creates a tree with only an empty directory, which only root can enter.
     pub fn empty(now_ms: u64) -> Self {
         let entries = vec![Entry { parent: ROOT, node: ROOT, name: Text::default() }];
         let nodes = vec![Node::directory(0o700, now_ms)];
         Self { nodes, targets: vec![Text::default()], entries, names: Vec::new(), extents: Vec::new() }
     }
 
-    /// `target` is empty unless the node is a symbolic link.
     pub fn add_node(&mut self, node: Node, target: &[u8]) -> Result<u32> {
         check_size(node.size)?;
         check_count(self.nodes.len())?;
@@ -185,7 +182,7 @@ impl Tree {
         })
     }
 
-    /// A range that is out of bounds is empty, which no valid name or target is.
+    /// Returns a name or target. An out-of-bounds range gives an empty slice, which fails validation.
     fn text(&self, text: Text) -> &[u8] {
         self.names.get(text.start as usize..text.start as usize + text.len as usize).unwrap_or_default()
     }
@@ -198,7 +195,6 @@ impl Tree {
         &self.nodes[self.entries[entry as usize].node as usize]
     }
 
-    /// The target of a symbolic link.
     pub fn target(&self, entry: u32) -> &[u8] {
         self.text(self.targets[self.entries[entry as usize].node as usize])
     }
@@ -207,13 +203,13 @@ impl Tree {
         self.entries[entry as usize].parent
     }
 
-    /// The entry and the directories above it, without the root.
+    /// Iterates over `entry` and its ancestors, excluding the root.
     pub fn ancestry(&self, entry: u32) -> impl Iterator<Item = u32> {
         std::iter::successors(Some(entry), |&entry| Some(self.parent(entry)))
             .take_while(|&entry| entry != ROOT)
     }
 
-    /// The path from the root, which begins with `.`.
+    /// Returns the entry's path from the root, beginning with `.`.
     pub fn path(&self, entry: u32) -> Vec<u8> {
         let mut names: Vec<&[u8]> =
             self.ancestry(entry).map(|entry| self.name(entry)).chain([&b"."[..]]).collect();
@@ -221,7 +217,7 @@ impl Tree {
         names.join(&b'/')
     }
 
-    /// The first entry of each node. A node has none if an archive has replaced it.
+    /// Returns each node's first entry, or `None` if a later archive member has replaced the node.
     pub fn first_entries(&self) -> Vec<Option<u32>> {
         let mut first = vec![None; self.nodes.len()];
         for (number, entry) in self.entries.iter().enumerate().rev() {
@@ -230,7 +226,7 @@ impl Tree {
         first
     }
 
-    /// The extents must be sorted by node.
+    /// Returns the extents of `node`. `self.extents` must be sorted by node.
     pub fn extents_of(&self, node: u32) -> &[FileExtent] {
         let from = &self.extents[self.extents.partition_point(|it| it.node < node)..];
         &from[..from.partition_point(|it| it.node == node)]

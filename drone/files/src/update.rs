@@ -14,10 +14,10 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
 
 /// Gives each inode the catalog's id for its path, so that the pages of unchanged entries stay the same.
 ///
-/// All files are then unread, unless the tracker's baseline is this catalog's and proves them unchanged.
+/// Marks all files as unread, except where the tracker's baseline proves them equal to this catalog.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut by_name = HashMap::with_capacity(catalog.totals.entries as usize);
-    // Sorted by id.
+    // The catalog's inodes, sorted by id. A node is taken out once it is matched.
     let mut unclaimed: Vec<(SavedId, Option<Node>)> = Vec::with_capacity(catalog.totals.entries as usize + 1);
     catalog.each_item(|item| match item.part {
         Part::Node { node, .. } => unclaimed.push((item.id, Some(node))),
@@ -34,7 +34,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     tracker.mirror[ROOT].saved_id = Some(ROOT_ID);
     claim(ROOT_ID);
     let mut proven = BTreeSet::new();
-    // With whether the directory is certain to be the one that had its path at the baseline.
+    // The flag is true if the directory is known to have had the same path at the baseline.
     let mut remaining = vec![(ROOT, ROOT_ID, true)];
     while let Some((dir, saved_dir, is_certain)) = remaining.pop() {
         let children = tracker.mirror.children(dir);
@@ -45,7 +45,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             let Some(node) = is_free.then(|| claim(saved_id)).flatten() else { continue };
             tracker.mirror[id].saved_id = Some(saved_id);
             if tracker.mirror[id].kind() == Kind::Directory {
-                // A rename moves the stamps of both.
+                // A rename would have moved the stamps of both the directory and its parent.
                 let has_stayed = tracker.predates_baseline(id) || tracker.predates_baseline(dir);
                 remaining.push((id, saved_id, is_certain && has_stayed));
             } else if is_certain && tracker.predates_baseline(id) && node == tracker.mirror[id].stamp.node {
@@ -63,7 +63,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     Ok(())
 }
 
-/// For a catalog that was loaded anew from the tracker's base, after a save has failed.
+/// Reattaches the tracker to a catalog that was reloaded from its base after a failed save.
 pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut unclaimed = BTreeSet::new();
     catalog.each_item(|item| _ = unclaimed.insert(item.id))?;
@@ -75,9 +75,8 @@ pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Resu
     Ok(())
 }
 
-/// Makes the catalog equal the mirror with these contents. `store` gets the chunks that the inventory lacks.
-/// Returns whether more has changed than directories' modification times and SQLite's empty logs. After an
-/// error the catalog must be dropped.
+/// Updates the catalog from the mirror and `contents`, passing new chunks to `store`. Returns true if
+/// anything changed besides directory mtimes and empty SQLite logs. After an error, drop the catalog.
 pub(crate) fn apply(
     tracker: &mut Tracker,
     catalog: &mut Catalog,
@@ -147,7 +146,7 @@ pub(crate) fn apply(
     check_data(catalog.totals.data_bytes).map(|()| needs_save)
 }
 
-/// Such a save could not be restored. The next one reads everything.
+/// Fails a save whose catalog disagrees with the mirror, and makes the next save read everything.
 fn out_of_step(tracker: &mut Tracker, id: Id) -> FilesError {
     let error = tracker.failed(id, std::io::Error::other("its listing is out of step with the last save"));
     tracker.restart();

@@ -14,11 +14,11 @@ use holdfast_types::files::Save;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a failed save tries to delete its packs. A later collection finds those that remain.
+/// How long a failed save tries to delete its packs. Garbage collection removes the rest later.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl KeyStore {
-    /// The saves that a new one keeps. `parent` is the manifest of its parent, if that was read already.
+    /// Returns the saves that `new` retains. `parent` is its parent's manifest, if already read.
     pub(crate) async fn earlier(&self, parent: Option<&Manifest>, new: &NewSave) -> Result<Vec<Save>> {
         let lineage = match (parent, new.parent) {
             (Some(parent), _) => [&[parent.save], &parent.earlier[..]].concat(),
@@ -42,7 +42,6 @@ pub(crate) struct SaveWriter<'a> {
 type Written = (Manifest, Option<u32>);
 
 impl<'a> SaveWriter<'a> {
-    /// `parent` is the manifest of the save's parent, if that was read already.
     pub async fn new(
         key: &'a KeyStore,
         new: NewSave,
@@ -52,7 +51,7 @@ impl<'a> SaveWriter<'a> {
         Ok(Self { key, new, earlier: key.earlier(parent, &new).await?, transfer, last_part: 0 })
     }
 
-    /// `source` fills the packer on a blocking thread. It returns no content if no save is needed.
+    /// Runs `source` on a blocking thread and uploads its packs. Writes no save if it returns no content.
     pub async fn write<T: Send + 'static>(
         &mut self,
         source: impl FnOnce(&mut Packer) -> Result<(Option<Content>, T)> + Send + 'static,
@@ -74,11 +73,11 @@ impl<'a> SaveWriter<'a> {
                 transfer.step(0)
             }
         });
-        // The upload is polled first, so that its error is reported and not the cancellation that it causes. Without
-        // the box, the compiler cannot prove that this future is `Send`.
+        // Poll the upload first, so that its error is reported rather than the cancellation that it causes.
+        // Without the box, the compiler cannot prove that this future is `Send`.
         match futures::future::try_join(upload.boxed(), pack).await {
             Ok(((), (None, rest))) => Ok((None, rest)),
-            // If this fails, the manifest may exist all the same, so its packs must stay.
+            // Keep the packs if writing the manifest fails, since the write may still have happened.
             Ok(((), (Some(Content { listing, tail, tail_slot, bytes, files }), rest))) => {
                 let save = Save { id: new.id, kind: new.kind, as_of_ms: new.now_ms, bytes, files };
                 let (tail, _permit) = tail.map(|pack| (pack.bytes, pack.permit)).unzip();

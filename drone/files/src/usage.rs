@@ -1,5 +1,3 @@
-//! Measures a directory while a program changes it.
-
 use crate::disk::{DIRECTORY, Inode, file_type, inode, open_in, open_root};
 use crate::tree::DEPTH_MAX;
 use holdfast_types::files::Usage;
@@ -9,9 +7,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// What the entries below `dir` take of its disk, as `du` counts. It blocks, follows no link, and enters no
-/// other mount. It leaves out what vanishes meanwhile, cannot be read, or lies much deeper than a save
-/// reaches.
+/// Measures the disk usage below `dir`, like `du`. Blocks, follows no link, and enters no other mount. Skips
+/// entries that vanish meanwhile, are unreadable, or are much deeper than a save allows.
 pub fn measure(dir: &Path) -> io::Result<Usage> {
     let mut usage = Usage::default();
     add(open_root(dir)?, 2 * DEPTH_MAX, &mut usage, &mut HashSet::new())?;

@@ -1,19 +1,17 @@
-//! What a save of a directory in use needs from the processes that use it.
-
 use std::collections::BTreeSet;
 use std::io;
 use std::time::Instant;
 
-/// The processes that write to a directory. All methods block.
+/// The processes that write to a directory during a live save. All methods block.
 pub trait Writers: Send + Sync {
-    /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. `work` gets the
-    /// time at which the stop ends by itself.
+    /// Stops all writers and runs `work`, passing it the time at which the stop expires. Fails if the stop
+    /// ended before `work` did.
     fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()>;
 
-    /// Whether any of them may have a direct write in flight, which goes on during a stop.
+    /// Returns true if a writer may have a direct write in flight, which continues during a stop.
     fn may_write_directly(&self) -> bool;
 
-    /// The inodes that the writers have mapped shared, or `None` if unknown. Does not stop the writers.
+    /// Returns the inodes in the writers' shared mappings, or `None` if unknown. Does not stop them.
     fn mapped(&self) -> Option<BTreeSet<u64>> {
         None
     }

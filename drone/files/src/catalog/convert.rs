@@ -1,4 +1,4 @@
-//! Checks the pages of a save, and converts between them, catalogs and trees.
+//! Validates a save's pages, and converts between pages, catalogs and trees.
 
 use super::item::{ID_MAX, Item, Part, ROOT_ID, Record, SavedId, decode_page};
 use super::{Catalog, FIRST, Inventory, Leaf};
@@ -19,15 +19,15 @@ pub(crate) struct Pages {
     pub leaves: Vec<(Chunk, Vec<u8>)>,
 }
 
-/// Checks what each item must satisfy given those before it.
+/// Validates each item of a listing against the items before it.
 #[derive(Default)]
 struct ItemCheck {
     last: Option<super::Key>,
-    /// Of the last node.
+    /// The file size in the last node.
     size: u64,
-    /// Of its last extent.
+    /// The end of the last node's last extent.
     end: u64,
-    /// Of nodes, names and extents.
+    /// The numbers of nodes, names and extents so far.
     counts: [usize; 3],
 }
 
@@ -63,7 +63,7 @@ impl ItemCheck {
 }
 
 impl Pages {
-    /// The result has still to be validated.
+    /// Converts the pages to a tree, which the caller must still validate.
     pub fn into_tree(self, slots: &Slots) -> Checked<Tree> {
         let mut check = ItemCheck::default();
         let mut builder = TreeBuilder::default();
@@ -73,7 +73,7 @@ impl Pages {
         builder.finish()
     }
 
-    /// Does not check that the names form a tree, since a save sets all of them anew.
+    /// Converts the pages to a catalog. Skips checking that the names form a tree, as a save resets them.
     pub fn into_catalog(self, slots: &Slots) -> Checked<Catalog> {
         let mut catalog =
             Catalog { inventory: Inventory::new(slots), format: SaveFormat::V2, ..Catalog::default() };
@@ -101,7 +101,7 @@ impl Pages {
 }
 
 impl Catalog {
-    /// For a valid tree of format 1.
+    /// Builds a catalog from a validated tree of format 1.
     pub fn of_tree(tree: &Tree, slots: &Slots) -> Result<Self> {
         let mut catalog = Self { inventory: Inventory::new(slots), ..Self::default() };
         let node_of = |entry: u32| tree.entries[entry as usize].node;
@@ -122,18 +122,17 @@ impl Catalog {
     }
 }
 
-/// The tree with all of a catalog's items.
 pub(crate) fn build_tree(catalog: &mut Catalog) -> Result<Checked<Tree>> {
     let mut builder = TreeBuilder::default();
     catalog.each_item(|item| builder.add(item))?;
     Ok(builder.finish())
 }
 
-/// Takes items in order. A node's position in the tree is that of its id.
+/// Builds a tree from sorted items. A node's index in the tree is the index of its id in `ids`.
 struct TreeBuilder {
     tree: Tree,
     ids: Vec<SavedId>,
-    /// The parent, the node and the name.
+    /// Each link as (parent id, node index, name).
     links: Vec<(SavedId, u32, Box<[u8]>)>,
     is_too_large: bool,
 }
@@ -167,7 +166,7 @@ impl TreeBuilder {
             return Err(if is_too_large { TOO_LARGE } else { "it has no root" });
         }
         links.sort_unstable_by_key(|&(parent, node, _)| (parent, node));
-        // A cycle ends at the limits of a tree.
+        // The tree's limits end this loop even if the links form a cycle.
         let mut remaining = vec![ROOT];
         while let Some(dir) = remaining.pop() {
             let id = ids[tree.entries[dir as usize].node as usize];

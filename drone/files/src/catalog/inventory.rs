@@ -1,4 +1,4 @@
-//! The objects and chunks that a save can refer to, how much of each object it uses, and which to drop.
+//! Tracks the objects and chunks that a save can refer to, and chooses the objects to compact.
 
 use crate::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots};
 use crate::objects::ObjectName;
@@ -14,11 +14,11 @@ const DEFERRED_OBJECTS_MAX: u64 = 256;
 #[derive(Clone, Copy)]
 struct Slot {
     object: Object,
-    /// How many extents and pages are in it.
+    /// The number of extents and pages that refer to the object.
     references: u64,
-    /// Their bytes. A chunk with several references counts once.
+    /// The referenced bytes. A chunk with several references counts once.
     used: u64,
-    /// The next save must not refer to it.
+    /// True if the object is being dropped: the next save must not refer to it.
     is_leaving: bool,
 }
 
@@ -35,8 +35,8 @@ struct IndexedChunk {
 #[derive(Default)]
 pub(crate) struct Inventory {
     slots: Vec<Option<Slot>>,
-    /// One location of each content. A save from the store may have it in others too. A hash table would need
-    /// up to three times the memory while it grows.
+    /// One location per hash, although a loaded save may have duplicates. This is a B-tree because a hash
+    /// table needs up to three times the memory while it grows.
     by_hash: BTreeMap<Hash, IndexedChunk>,
     /// Possibly unreferenced chunks. They stay until the save ends, since their content may only have moved.
     unreferenced: Vec<Hash>,
@@ -56,7 +56,6 @@ impl Inventory {
         self.slots[slot as usize].is_none_or(|slot| slot.is_leaving)
     }
 
-    /// Gives a new object a slot.
     pub fn add_object(&mut self, object: Object) -> u32 {
         let at = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
         self.slots.resize(self.slots.len().max(at + 1), None);
@@ -68,7 +67,7 @@ impl Inventory {
         self.slots[slot as usize].get_or_insert(Slot::new(object)).object = object;
     }
 
-    /// Takes a chunk that was appended to its object.
+    /// Registers a chunk that was appended to its object.
     pub fn add_chunk(&mut self, chunk: &Chunk) {
         if let Some(slot) = &mut self.slots[chunk.slot as usize] {
             slot.object.len = chunk.offset + chunk.stored_len;
@@ -104,7 +103,7 @@ impl Inventory {
         slot.used = slot.used.saturating_sub(chunk.stored_len.into());
     }
 
-    /// Makes the next save do without objects that the store has lost.
+    /// Marks the `lost` objects as leaving, so that the next save does not refer to them.
     pub fn abandon(&mut self, lost: &[ObjectName]) {
         self.slots
             .iter_mut()
@@ -112,12 +111,12 @@ impl Inventory {
             .for_each(|slot| slot.is_leaving |= lost.contains(&slot.object.name()));
     }
 
-    /// Chooses the older objects that the save `own` should not keep alive: those that it uses little of,
-    /// which bounds the store's size, and then the least used ones until there are few enough, which bounds a
-    /// download's requests. `unsent` bytes are still to be stored. Returns whether any object is leaving.
+    /// Marks the older objects that the save `own` should drop, and returns true if there are any. Mostly
+    /// unused objects go first, which bounds the store's size. The least used follow until few enough remain,
+    /// which bounds a download's requests. `unsent` bytes are still to be stored.
     ///
-    /// Live saves compact seldom, and then make room for many more saves. If they moved a few chunks next to
-    /// frequently changing ones, the next save would move them again.
+    /// Live saves compact rarely but in bulk. If they moved a few chunks next to frequently changing chunks,
+    /// the next save would move them again.
     pub fn choose_leaving(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
         let mut slots: Vec<&mut Slot> =
             self.slots.iter_mut().flatten().filter(|it| it.references > 0).collect();
@@ -146,8 +145,7 @@ impl Inventory {
         slots.iter().any(|slot| slot.is_leaving)
     }
 
-    /// Whether the upload of code `own` may skip [`Self::choose_leaving`], so that a small edit stays a small
-    /// upload. The next large one catches up.
+    /// Returns true if the code upload `own` may skip compaction, so that a small edit stays a small upload.
     pub fn may_defer_compaction(&self, own: SaveId) -> bool {
         let slots = || self.slots.iter().flatten().filter(|slot| slot.references > 0);
         let new: u64 = slots().filter(|slot| slot.object.save == own).map(|slot| slot.used).sum();
@@ -180,8 +178,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// The commonest object has a database's header, one other block, and some pages. The next save uses just
-    /// under half of it, and with a bound of one half most saves would copy a block.
+    /// Returns true if under 40 % of the object is used, or less than its manifest's overhead. At 50 %, most
+    /// saves of a database would copy a block, since they use just under half of the previous object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }

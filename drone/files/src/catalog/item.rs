@@ -1,20 +1,20 @@
-//! What the leaves of a listing hold, and how pages are encoded.
+//! The items in a listing's leaves, and the encoding of pages.
 
 use crate::chunk::Extent;
 use crate::tree::{Kind, Node};
 use bincode::config::standard;
 use bincode::{Decode, Encode};
 
-/// The most that a page may have, and all pages of a save together.
+/// The size limits of one page, and of all pages of a save.
 pub(crate) const PAGE_BYTES_MAX: usize = 16 << 10;
 pub(crate) const PAGES_BYTES_MAX: usize = 96 << 20;
 
-/// Stands for an inode from save to save.
+/// An inode's identifier, which is stable from save to save.
 pub(crate) type SavedId = u64;
 pub(crate) const ROOT_ID: SavedId = 0;
 pub(super) const ID_MAX: SavedId = (1 << 62) - 1;
 
-/// The order of items: the id, the type, and the number or position.
+/// An item's sort key: the inode's id, the item's type, and the link number or file position.
 pub(super) type Key = (SavedId, u8, u64);
 
 pub(super) const fn first_key(id: SavedId) -> Key {
@@ -57,7 +57,7 @@ impl Item {
 pub(crate) struct Record {
     pub node: Node,
     pub target: Vec<u8>,
-    /// Its names with their directories, sorted.
+    /// The inode's links as (directory id, name), sorted.
     pub links: Vec<(SavedId, Vec<u8>)>,
     pub extents: Vec<Extent>,
 }
@@ -83,7 +83,7 @@ impl Record {
         parts.chain(self.extents.into_iter().map(Part::Extent)).map(move |part| Item { id, part })
     }
 
-    /// Whether it differs in more than a directory's modification time.
+    /// Returns true if this record differs from `saved` in more than a directory's mtime.
     pub fn needs_save(&self, saved: &Self) -> bool {
         let is_same_node = match self.node.kind {
             Kind::Directory => self.node.without_time() == saved.node.without_time(),
@@ -96,7 +96,6 @@ impl Record {
     }
 }
 
-/// Appends a value to a page.
 pub(super) fn append(page: &mut Vec<u8>, value: &impl Encode) {
     // Writing to memory does not fail.
     let _ = bincode::encode_into_std_write(value, page, standard());

@@ -1,4 +1,4 @@
-//! The listing of a save, in a form in which a change costs only the pages that it touches. No IO.
+//! A save's listing, split into pages so that a change rewrites only the pages that it touches. No IO.
 //!
 //! ```text
 //!   summary ──▶ index pages ──▶ leaves ──▶ items: the node, the names and the extents of each inode, sorted by its id
@@ -26,18 +26,18 @@ const FIRST: Key = first_key(ROOT_ID);
 /// The target size of split and merged leaves, and the size above which a leaf is split.
 const LEAF_BYTES: usize = 2 << 10;
 const LEAF_BYTES_MAX: usize = 3 << 10;
-/// The same for the leaves of an index page.
+/// The target and the maximum number of leaves in an index page.
 const INDEX_LEAVES: usize = 64;
 const INDEX_LEAVES_MAX: usize = 128;
-/// Bounds the memory of the leaf in use while items are appended to it.
+/// The open leaf is encoded and split above this many items, which bounds its memory.
 const OPEN_ITEMS_MAX: usize = 1_024;
 
 #[derive(Default)]
 struct Leaf {
     bytes: Box<[u8]>,
-    /// Absent if it has changed.
+    /// The leaf's location in the store, or `None` if the leaf has changed.
     stored: Option<Chunk>,
-    /// The slots that its extents are in.
+    /// The slots that the leaf's extents refer to.
     slots: Box<[u32]>,
 }
 
@@ -68,15 +68,14 @@ pub(crate) struct Totals {
 }
 
 pub(crate) struct Catalog {
-    /// Each by the least key that it may have. There is always one for [`FIRST`].
+    /// The leaves, by the lower bound of their keys. There is always a leaf for [`FIRST`].
     leaves: BTreeMap<Key, Leaf>,
-    /// Likewise. An index page has the leaves up to the next one's key, and no chunk if any of them has
-    /// changed.
+    /// The index pages, by the lower bound of their keys. `None` if any of a page's leaves has changed.
     index: BTreeMap<Key, Option<Chunk>>,
     open: Option<OpenLeaf>,
     pub inventory: Inventory,
     pub totals: Totals,
-    /// The least format that can hold it.
+    /// The lowest format that can represent this catalog.
     pub format: SaveFormat,
 }
 
@@ -98,7 +97,7 @@ impl Catalog {
         Ok(Record::of(self.items(first_key(id)..first_key(id + 1))?))
     }
 
-    /// The extents of a file that begin in this range.
+    /// Returns the extents of the file `id` that begin within `positions`.
     pub fn extents(&mut self, id: SavedId, positions: Range<u64>) -> Result<Vec<Extent>> {
         let items = self.items(extent_key(id, positions.start)..extent_key(id, positions.end))?;
         Ok(items.iter().filter_map(Item::extent).collect())
@@ -124,7 +123,6 @@ impl Catalog {
         Ok(())
     }
 
-    /// Calls `visit` for all items in order.
     pub fn each_item(&mut self, mut visit: impl FnMut(Item)) -> Result<()> {
         self.close()?;
         self.leaves
@@ -132,12 +130,12 @@ impl Catalog {
             .try_for_each(|leaf| leaf.items().map(|items| items.into_iter().for_each(&mut visit)))
     }
 
-    /// Where its unchanged pages are stored.
+    /// Returns the locations of the unchanged pages.
     pub fn stored_pages(&self) -> impl Iterator<Item = Chunk> {
         self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
     }
 
-    /// Marks the pages in leaving objects as changed, and returns the files with extents in such objects.
+    /// Marks the pages in objects being dropped as changed, and returns the files with extents there.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;
         let is_leaving = |slot: u32| self.inventory.is_leaving(slot);
@@ -159,7 +157,7 @@ impl Catalog {
         Ok(ids)
     }
 
-    /// About how much [`Self::write_pages`] has to store. It also releases the pages that have changed.
+    /// Estimates the bytes that [`Self::write_pages`] will store. Also releases the changed pages.
     pub fn changed_bytes(&mut self) -> Result<u64> {
         self.close()?;
         let keys = self.changed_index_pages().into_iter();
@@ -167,7 +165,7 @@ impl Catalog {
         Ok(leaves.filter(|leaf| leaf.stored.is_none()).map(|leaf| leaf.bytes.len() as u64).sum())
     }
 
-    /// Has `store` store the pages that have changed, and returns all index pages.
+    /// Passes each changed page to `store`, and returns all index pages.
     pub fn write_pages(
         &mut self,
         mut store: impl FnMut(&mut Inventory, &[u8]) -> Result<Chunk>,
@@ -177,7 +175,7 @@ impl Catalog {
         let mut store = |inventory: &mut Inventory, page: &[u8]| {
             store(inventory, page).inspect(|it| inventory.acquire(it))
         };
-        // Index pages come last, so that a reader gets them without the leaves between them.
+        // Store the index pages last, so that they are contiguous and can be read together.
         let mut pages = Vec::new();
         for key in self.changed_index_pages() {
             let mut page = Vec::new();
@@ -205,8 +203,8 @@ impl Catalog {
         Ok(items)
     }
 
-    /// Returns the leaf for the first of these keys, its items among them, and the key at which its share of
-    /// them ends. The caller must put the leaf back.
+    /// Takes the decoded leaf that contains `keys.start`. Also returns the index range of its items within
+    /// `keys`, and the key at which that part ends. The caller must put the leaf back.
     fn take_open(&mut self, keys: Range<Key>) -> Result<(OpenLeaf, Range<usize>, Key)> {
         let key = floor(&self.leaves, keys.start);
         let leaf = match self.open.take_if(|open| open.key == key) {
@@ -257,7 +255,7 @@ impl Catalog {
         }
     }
 
-    /// Returns it as a leaf that is not stored.
+    /// Removes a leaf, releases its stored chunk, and returns the leaf.
     fn remove_leaf(&mut self, key: Key) -> Leaf {
         let mut leaf = self.leaves.remove(&key).unwrap_or_default();
         if let Some(chunk) = leaf.stored.take() {
@@ -267,7 +265,6 @@ impl Catalog {
         leaf
     }
 
-    /// Marks the index page for this key as changed.
     fn touch_index(&mut self, key: Key) {
         if let Some(chunk) = self.index.range_mut(..=key).next_back().and_then(|(_, stored)| stored.take()) {
             self.inventory.release(&chunk);
@@ -325,7 +322,7 @@ fn next<T>(pages: &BTreeMap<Key, T>, key: Key) -> Option<Key> {
     pages.range((Excluded(key), Unbounded)).next().map(|(key, _)| *key)
 }
 
-/// Also returns where each item ends.
+/// Encodes `items`, and also returns each item's end offset.
 fn encode_items(items: &[Item]) -> (Vec<u8>, Vec<usize>) {
     let mut bytes = Vec::with_capacity(LEAF_BYTES_MAX);
     let mut ends = Vec::with_capacity(items.len());

@@ -22,8 +22,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 impl KeyStore {
-    /// Saves code in format 2. It reads only the parent's listing from the store. If the parent has the same
-    /// content and the store has all its objects, it writes nothing and returns `None`.
+    /// Saves code in format 2, reading only the parent's listing from the store. Writes nothing and returns
+    /// `None` if the parent has the same content and is complete in the store.
     pub async fn save_code(
         &self,
         source: CodeSource,
@@ -53,7 +53,7 @@ impl KeyStore {
     }
 }
 
-/// Makes the catalog equal the directory, and returns whether they differed.
+/// Updates the catalog to match `source`, and returns true if anything changed.
 fn update(catalog: &mut Catalog, source: &CodeSource, now_ms: u64, packer: &mut Packer) -> Result<bool> {
     let mut by_name = HashMap::new();
     let mut unclaimed = BTreeSet::new();
@@ -100,7 +100,7 @@ fn update(catalog: &mut Catalog, source: &CodeSource, now_ms: u64, packer: &mut 
     Ok(has_changed || !unclaimed.is_empty())
 }
 
-/// Root owns everything, and every user may read it.
+/// Creates a record without content, owned by root and readable by every user.
 fn blank_record(entry: &SourceEntry, link: Option<(SavedId, Vec<u8>)>, mtime_seconds: i64) -> Record {
     let mode = if entry.kind == Kind::Symlink { 0o777 } else { 0o755 };
     Record {
@@ -119,7 +119,7 @@ fn read_file(path: &Path, record: &mut Record, inventory: &mut Inventory, packer
         io::ErrorKind::UnexpectedEof => changed(),
         _ => unreadable(path, error),
     };
-    // A link or a FIFO may have taken its place since the scan.
+    // The flags guard against a link or a FIFO that has replaced the file since the scan.
     let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path);
     let file = file.map_err(failed)?;
     let before = file.metadata().map_err(failed)?;
@@ -136,7 +136,7 @@ fn read_file(path: &Path, record: &mut Record, inventory: &mut Inventory, packer
     if before.is_file() && stamp(&before) == stamp(&after) { Ok(()) } else { Err(changed()) }
 }
 
-/// Ignores the time, and where the blocks are stored.
+/// Compares two records, ignoring the mtime and the locations of the blocks.
 fn has_same_content(saved: &Record, read: &Record) -> bool {
     let block = |extent: &Extent| (extent.position, extent.chunk.hash);
     saved.node.without_time() == read.node.without_time()

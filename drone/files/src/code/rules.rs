@@ -1,4 +1,4 @@
-//! Which paths of a directory belong to its code. This module does no IO.
+//! Decides which paths of a directory are uploaded as code. This module does no IO.
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -18,7 +18,7 @@ pub(super) enum Inclusion {
 
 /// The patterns of one `.holdfastignore`.
 pub(super) struct IgnoreFile {
-    /// Relative to the code's root, like all paths here.
+    /// The ignore file's directory, relative to the code's root like all paths in this module.
     dir: PathBuf,
     patterns: Gitignore,
 }
@@ -27,7 +27,7 @@ impl IgnoreFile {
     pub fn parse(dir: &Path, text: &str) -> Result<Self, String> {
         let mut builder = GitignoreBuilder::new(".");
         for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\n', '\r'])) {
-            // The library would read `[[:digit:]]` as a set of those letters.
+            // Reject named classes: the `ignore` crate would read `[[:digit:]]` as a set of those letters.
             if line.contains("[:") && line.contains(":]") && !line.starts_with('#') {
                 return Err(format!("line {number}: write a range such as [0-9] in place of a named class"));
             }
@@ -42,7 +42,7 @@ impl IgnoreFile {
     }
 }
 
-/// To git braces are ordinary characters, while the library expands `{a,b}`.
+/// Escapes braces, which git treats literally but the `ignore` crate expands.
 fn escape_braces(line: &str) -> String {
     let mut escaped = String::new();
     let mut follows_backslash = false;
@@ -56,7 +56,7 @@ fn escape_braces(line: &str) -> String {
     escaped
 }
 
-/// `files` are those of the directories above `path`, the outermost first.
+/// Decides whether `path` is uploaded. `files` are its ancestors' ignore files, outermost first.
 pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -> Inclusion {
     let decisive = files
         .iter()
@@ -67,7 +67,7 @@ pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -
     match (decisive, name.filter(|name| is_left_out_by_default(name))) {
         (Some(Match::Ignore(_)), _) => Inclusion::Ignored,
         (_, None) => Inclusion::Included,
-        // A broad exception such as `!app/**` must not upload a secret.
+        // Require an exception by name: a broad pattern such as `!app/**` must not upload a secret.
         (Some(Match::Whitelist(pattern)), Some(name)) if Path::new(pattern.actual()).ends_with(name) => {
             Inclusion::Included
         }
@@ -80,7 +80,7 @@ fn is_left_out_by_default(name: &str) -> bool {
         || (name.starts_with(".env.") && !ENV_SAMPLES.iter().any(|end| name.ends_with(end)))
 }
 
-/// Whether a symbolic link at `path` points outside the code, going by its text alone.
+/// Returns true if the link at `path` points outside the code, judging only by the text of `target`.
 pub(super) fn points_outside(path: &Path, target: &Path) -> bool {
     let depth = path.components().count().saturating_sub(1);
     let step = |depth: usize, component: Component<'_>| match component {

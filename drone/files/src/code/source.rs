@@ -14,11 +14,11 @@ const IGNORE_FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct SourceEntry {
-    /// The position of its directory, which comes earlier. The root has none.
+    /// The index of the parent directory's entry, which comes earlier. `None` for the root.
     pub parent: Option<usize>,
     pub path: PathBuf,
     pub kind: Kind,
-    /// Empty unless it is a symbolic link.
+    /// The target of a symbolic link. Empty for other kinds.
     pub target: PathBuf,
 }
 
@@ -34,17 +34,15 @@ pub struct CodeSource {
     pub(super) root: PathBuf,
     pub(super) entries: Vec<SourceEntry>,
     names_bytes: usize,
-    /// The number of regular files.
     pub files: u64,
-    /// The size of all files together.
     pub bytes: u64,
     /// How many paths `.holdfastignore` has left out. A directory counts once.
     pub ignored: u64,
-    /// Each `.git`, `.env` and `.env.*` that no pattern mentions.
+    /// The `.git`, `.env` and `.env.*` paths that were left out because no pattern names them.
     pub left_out_by_default: Vec<PathBuf>,
     /// Sockets, FIFOs and devices, which are left out.
     pub special_files: Vec<PathBuf>,
-    /// The symbolic links that point outside the directory. They are stored as they are.
+    /// The symbolic links that point outside the directory. They are stored unchanged.
     pub outside_links: Vec<PathBuf>,
 }
 
@@ -53,7 +51,7 @@ pub(super) fn unreadable(path: &Path, why: impl Display) -> FilesError {
 }
 
 impl CodeSource {
-    /// Lists `dir` without reading its files. It blocks.
+    /// Lists `dir` without reading its files. Blocks.
     pub fn scan(dir: &Path) -> Result<Self> {
         let root = fs::canonicalize(dir).map_err(|error| unreadable(dir, error))?;
         let top =
@@ -67,7 +65,6 @@ impl CodeSource {
         Ok(source)
     }
 
-    /// The regular files that an upload stores.
     pub fn file_paths(&self) -> impl Iterator<Item = &Path> {
         self.entries.iter().filter(|entry| entry.kind == Kind::File).map(|entry| entry.path.as_path())
     }

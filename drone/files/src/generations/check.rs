@@ -11,21 +11,20 @@ use bytes::Bytes;
 use holdfast_types::files::SaveId;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-/// Separates damage, which is a finding, from the failures after which nothing is known.
+/// Moves a `Damaged` error into the inner result. Other errors stay in the outer result.
 pub(super) fn finding<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
-        // That advice is for the cluster's own store.
+        // Strip the advice, which applies only to the cluster's own store.
         Err(FilesError::Damaged(why)) => Ok(Err(why.trim_end_matches(DAMAGE_ADVICE).to_owned())),
         other => other.map(Ok),
     }
 }
 
-/// The result of reading saves in full.
 #[derive(Default)]
 pub(super) struct SavesRead {
     pub damage: BTreeMap<SaveId, String>,
     pub repaired_objects: u64,
-    /// The offsets of the good chunks in each object, so that an object which saves share is read once.
+    /// The offsets of the verified chunks in each object, so that a shared object is read only once.
     verified: HashMap<ObjectName, HashSet<u32>>,
 }
 
@@ -49,8 +48,7 @@ impl KeyStore {
         self.check_listed(&manifest, listing).map(|()| manifest)
     }
 
-    /// Reads these saves in full, and returns those that cannot be restored, each with the cause. It writes
-    /// nothing.
+    /// Reads the saves `ids` in full, and returns the cause for each unrestorable one. Writes nothing.
     pub async fn damage_in(&self, ids: BTreeSet<SaveId>) -> Result<BTreeMap<SaveId, String>> {
         Ok(self.read_saves(ids, None).await?.damage)
     }
@@ -58,14 +56,14 @@ impl KeyStore {
     /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
     pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
         let mut read = SavesRead::default();
-        // The oldest go first, since later saves use less and less of an object.
+        // Read the oldest first, since later saves use ever less of an object.
         for id in ids {
             if let Err(why) = finding(self.read_in_full(id, source, &mut read).await)? {
                 read.damage.insert(id, why);
             }
         }
         if read.repaired_objects > 0 {
-            // The repair of a later save may have brought back the listing of an earlier one.
+            // Recheck the damaged saves: repairing a later save may have restored an earlier save's listing.
             for id in Vec::from_iter(read.damage.keys().copied()) {
                 if finding(self.read_in_full(id, source, &mut read).await)?.is_ok() {
                     read.damage.remove(&id);
@@ -107,7 +105,7 @@ impl KeyStore {
         result
     }
 
-    /// Each object of a save with the chunks that the save has in it. The manifest is the last.
+    /// Returns each object of a save with the chunks that the save uses in it. The manifest is last.
     async fn chunks_and_pages(&self, id: SaveId) -> Result<Vec<(Object, Vec<Chunk>)>> {
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let (manifest, mut catalog) = self.catalog(id, &transfer).await?;
@@ -126,7 +124,7 @@ impl KeyStore {
         .await
     }
 
-    /// Reads an object, and verifies what the save `id` needs of it.
+    /// Reads an object, and verifies the parts that the save `id` uses.
     async fn good_object(&self, id: SaveId, object: &Object, chunks: &[Chunk]) -> Result<Bytes> {
         let bytes = self.get(object.name(), None).await?;
         self.check_object(object, &bytes, chunks)?;

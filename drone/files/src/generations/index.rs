@@ -12,20 +12,20 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 const VERSION: u8 = 1;
 
-/// What one run of `holdfast files backup` has recorded.
+/// The record of one run of `holdfast files backup`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupGeneration {
-    /// Counts the runs, from 1.
+    /// The run's number, counted from 1.
     pub number: u64,
     /// When the run began, in milliseconds since 1970.
     pub made_at_ms: u64,
-    /// The number of keys that have files in it.
+    /// The number of keys that have files in this generation.
     pub keys: u64,
-    /// The size of their last saves together.
+    /// The total size of the keys' last saves.
     pub bytes: u64,
     /// The number of keys that were damaged or not copied. They keep the previous generation's saves.
     pub failed_keys: u64,
-    /// The number of its backup of the controllers.
+    /// The number of this generation's backup of the controllers.
     pub controllers: Option<u64>,
     /// When the next generation was made, by the index's clock. Age counts from here, so that a pause between
     /// runs expires nothing.
@@ -36,15 +36,15 @@ pub struct BackupGeneration {
 pub(super) struct GenerationIndex {
     /// The retention; 0 keeps only the last generation.
     pub keep_ms: u64,
-    /// The cluster time elapsed between runs. All ages use it, so that a wrong wall clock expires nothing.
+    /// The total cluster time between runs. Ages use this clock, so a wrong wall clock expires nothing.
     pub clock_ms: u64,
-    /// The cluster of the last run, and its cluster time then.
+    /// The cluster id and the cluster time of the last run.
     cluster: (String, u64),
     /// When the backups of the controllers were last checked, by `clock_ms`.
     pub controllers_checked_ms: u64,
-    /// The oldest first.
+    /// The retained generations, oldest first.
     pub generations: Vec<BackupGeneration>,
-    /// By namespace and name.
+    /// Each key's saves, by namespace and name.
     pub keys: BTreeMap<String, BTreeMap<String, KeptSaves>>,
 }
 
@@ -67,7 +67,7 @@ impl GenerationIndex {
             last.superseded_ms = Some(self.clock_ms);
         }
         self.generations.push(new);
-        // A generation replaces an earlier one only if it has as much: every key, or the controllers' state.
+        // A later generation replaces an earlier one only if it is as complete, in keys and controller state.
         let mut covered = HashSet::new();
         self.generations.reverse();
         self.generations.retain(|it| {
@@ -108,7 +108,7 @@ impl GenerationIndex {
             .is_some_and(|(hash, rest)| blake3::hash(rest) == *hash)
     }
 
-    /// Decodes bytes that are intact.
+    /// Decodes an index that has passed [`Self::is_intact`].
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let frame = bytes.get(blake3::OUT_LEN..).and_then(|checked| checked.strip_prefix(&[VERSION]));
         let json = frame.and_then(|frame| zstd::Decoder::new(frame).ok());

@@ -5,20 +5,20 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The generation that is being made, and the time by the index's clock.
+/// The number of the generation being made, and the time by the index's clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunStamp {
     pub generation: u64,
     pub clock_ms: u64,
 }
 
-/// Why a save stays although no generation has it.
+/// The reason to keep a save that is in no retained generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SaveHold {
-    /// For the whole retention after this time, by the index's clock.
+    /// Kept for the full retention after this time, by the index's clock.
     Since(u64),
-    /// Until the key is deleted, because a restored cluster went on without this save.
+    /// Kept until the key is deleted, because a restored cluster continued without this save.
     SetAside,
 }
 
@@ -28,16 +28,16 @@ pub struct KeptSave {
     pub save: Save,
     /// The checkpoint's name.
     pub name: Option<String>,
-    /// What a run found wrong with it and could not repair.
+    /// The damage that a run found in this save and could not repair.
     pub damage: Option<String>,
     since: u64,
-    /// The first generation that lacks it.
+    /// The first generation that does not include this save.
     until: Option<u64>,
     hold: Option<SaveHold>,
 }
 
 impl KeptSave {
-    /// Whether a restored cluster went on without it.
+    /// Returns true if a restored cluster continued without this save.
     pub fn is_set_aside(&self) -> bool {
         self.hold == Some(SaveHold::SetAside)
     }
@@ -47,17 +47,17 @@ impl KeptSave {
     }
 }
 
-/// All that a backup has of one key.
+/// The saves that a backup has of one key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptSaves {
-    /// In the order in which they were added.
+    /// The saves, in the order in which they were added.
     pub saves: Vec<KeptSave>,
-    /// A later save that is damaged or incomplete, with the cause, if the index does not know the key.
+    /// For a key that is not in the index: its newest save and the cause, if that save is unusable.
     #[serde(skip)]
     pub unreadable: Option<(SaveId, String)>,
     /// The source's epoch when the checkpoints were recorded.
     epoch: u64,
-    /// When every byte was last read, by the index's clock.
+    /// When the key's saves were last read in full, by the index's clock.
     pub(super) read_ms: u64,
 }
 
@@ -66,7 +66,7 @@ impl KeptSaves {
         Self { read_ms: now.clock_ms, ..Self::default() }
     }
 
-    /// Each save once, deletions included, in descending order of their ids.
+    /// Returns the distinct saves, including deletions, in descending order of id.
     pub fn newest_first(&self) -> Vec<Save> {
         let mut saves: Vec<Save> = self.saves.iter().map(|kept| kept.save).collect();
         saves.sort_unstable_by_key(|save| Reverse(save.id));
@@ -74,13 +74,12 @@ impl KeptSaves {
         saves
     }
 
-    /// The named saves of the last generation.
     pub fn checkpoints(&self) -> BTreeMap<String, Save> {
         let current = self.saves.iter().filter(|kept| kept.until.is_none());
         current.filter_map(|kept| Some((kept.name.clone()?, kept.save))).collect()
     }
 
-    /// The key's save in the last run that has copied it.
+    /// Returns the key's head as of the last run that copied it.
     pub fn head_id(&self) -> Option<SaveId> {
         self.head().map(|head| head.save.id)
     }
@@ -122,7 +121,7 @@ impl KeptSaves {
         });
     }
 
-    /// Sets aside the save of a name that vanishes between epochs: it may have been lost with the state.
+    /// Records the checkpoints. One that vanishes between epochs is set aside, as a restore may have lost it.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };
@@ -147,7 +146,7 @@ impl KeptSaves {
         }
     }
 
-    /// Drops the saves outside these generations, unless the head is damaged. Returns whether it dropped any.
+    /// Drops saves outside `generations`, unless the head is damaged. Returns true if any was dropped.
     pub(super) fn expire(&mut self, generations: &[u64], clock_ms: u64, keep_ms: u64) -> bool {
         if self.head().is_some_and(|head| head.damage.is_some()) {
             return false;
@@ -162,7 +161,7 @@ impl KeptSaves {
     }
 }
 
-/// Whether `new` descends from `old` or a later save. Ids cannot tell, since all are larger after a restore.
+/// Returns true if `new` descends from `old` or a later save. Ids can't tell, as a restore raises them all.
 fn supersedes(new: &Save, earlier: &[Save], old: &Save) -> bool {
     let continues = |it: &Save| it.id.generation.epoch == old.id.generation.epoch && it.id >= old.id;
     new.id > old.id && (old.kind == SaveKind::Delete || continues(new) || earlier.iter().any(continues))

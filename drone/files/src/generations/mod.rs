@@ -1,8 +1,8 @@
 //! The target of `holdfast files backup`: a store with an *index* of each key's saves in each *generation*.
 //!
 //! Generations share the objects in the keys' folders. A run copies first, then writes the index, and deletes
-//! last, so it can be interrupted anywhere. Saves that the index does not know yet are found by listing,
-//! which also covers the targets of version 0.5.
+//! last, so it can be interrupted anywhere. Saves that are not in the index yet are found by listing, which
+//! also covers targets written by version 0.5.
 
 mod check;
 mod index;

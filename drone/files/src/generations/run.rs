@@ -18,45 +18,44 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const KEYS_AT_ONCE: usize = 8;
 const DEFAULT_KEEP_MS: u64 = 7 * DAY_MS;
-/// Each key is due once in this time, which leaves a day of the week for runs that are late.
+/// Each key is scrubbed once in this period, which leaves a day of the week for late runs.
 const READ_PERIOD_MS: u64 = 6 * DAY_MS;
 const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
-/// A run begins to read no further key after this long, because other runs may be waiting for it.
+/// A run starts scrubbing no further key after this long, because other runs may be waiting.
 const READ_TIME_MAX: Duration = Duration::from_secs(10 * 60);
-/// What a run reads besides the keys that are due, so that a small backup is read whole every time.
+/// How much a run scrubs beyond the keys that are due, so that a small backup is always read in full.
 const EXTRA_BYTES_MAX: u64 = 16 << 20;
-/// What a key counts for at least, which bounds the requests for small ones.
+/// The minimum cost of a key in that budget, which bounds the requests for small keys.
 const KEY_BYTES_MIN: u64 = 256 << 10;
 
-/// What a run knows before it begins.
 #[derive(Debug, Clone)]
 pub struct BackupSettings {
-    /// The retention to record. Without one, the recorded one applies, or else seven days.
+    /// The retention to record. Defaults to the recorded retention, or else to seven days.
     pub keep_ms: Option<u64>,
-    /// Whether to read everything instead of a share.
+    /// Whether to scrub every key, rather than only the keys that are due.
     pub reads_all: bool,
     pub cluster_id: String,
     pub cluster_ms: u64,
     /// The epoch in which the cluster owns the source.
     pub epoch: u64,
-    /// The time of day, which labels the generation.
+    /// The wall-clock time, which labels the generation.
     pub wall_ms: u64,
 }
 
-/// What a run has found. Keys are given by their namespace and name.
+/// The results of a run. Keys are identified by namespace and name.
 #[derive(Debug, Default)]
 pub struct BackupReport {
-    /// The number of generations that the target has now.
+    /// The number of generations in the target after the run.
     pub generations: usize,
     pub repaired_objects: u64,
     /// The keys that could not be copied, checked or repaired, each with the first cause.
     pub failures: BTreeMap<(String, String), String>,
-    /// The other reasons for which the run has failed.
+    /// Failures that are not about a key.
     pub problems: Vec<String>,
     pub notices: Vec<String>,
 }
 
-/// What a key's listing and manifests show.
+/// The result of checking a key's manifests against its listing.
 #[derive(Default)]
 struct KeySurvey {
     bytes: u64,
@@ -64,7 +63,7 @@ struct KeySurvey {
     garbage: BTreeSet<ObjectName>,
 }
 
-/// Only one run at a time may write to a target. No save is deleted before [`Self::finish`].
+/// A backup run. Only one may write to a target at a time. No save is deleted before [`Self::finish`].
 pub struct BackupRun<'a> {
     backup: Backup,
     source: Source<'a>,
@@ -75,7 +74,7 @@ pub struct BackupRun<'a> {
 }
 
 impl<'a> BackupRun<'a> {
-    /// Records the retention in a target that has the source's claims.
+    /// Starts a run and records the retention. `target` must already have the source's claims.
     pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
         let mut backup = Backup::open(target).await?;
         let keep_ms = settings.keep_ms.or(backup.retention_ms).unwrap_or(DEFAULT_KEEP_MS);
@@ -89,7 +88,7 @@ impl<'a> BackupRun<'a> {
         Ok(Self { backup, source, settings, keep_ms, now, report })
     }
 
-    /// The retention that applies, or 0 if there is none.
+    /// Returns the retention in force, or 0 if there is none.
     pub fn keep_ms(&self) -> u64 {
         self.keep_ms
     }
@@ -116,7 +115,7 @@ impl<'a> BackupRun<'a> {
                 kept.unreadable = None;
             }
             if was_damaged {
-                // The new head may share the damaged object.
+                // Verify the key, since the new head may share the damaged object.
                 self.read(key, &mut kept).await?;
             }
             self.backup.record(key, kept.clone());
@@ -143,7 +142,7 @@ impl<'a> BackupRun<'a> {
         Ok(copied)
     }
 
-    /// Counts a key as failed. It keeps the saves that it had.
+    /// Records a failure for `key`, which keeps its previous saves.
     pub fn fail(&self, key: &KeyStore, why: String) {
         let (namespace, name) = key.names();
         self.report.lock().failures.entry((namespace.to_owned(), name.to_owned())).or_insert(why);
@@ -157,7 +156,7 @@ impl<'a> BackupRun<'a> {
         });
     }
 
-    /// Records the generation, with this backup of the controllers. Keys that were not copied are unchanged.
+    /// Records the generation, then collects and scrubs. Keys that were not copied keep their saves.
     pub async fn finish(mut self, controllers: Option<u64>) -> Result<BackupReport> {
         let keys = self.backup.keys().await?;
         let checked = self.each_key(keys.iter().collect(), |key| self.check(key)).await;
@@ -173,7 +172,7 @@ impl<'a> BackupRun<'a> {
             }
         }
         match self.backup.store_index().await {
-            // A full target has room for the index only once what has expired is gone.
+            // The target may be full. Continue, and write the index again after deleting expired saves.
             Err(FilesError::Store(_)) => self.backup.check_unchanged().await?,
             stored => stored?,
         }
@@ -211,7 +210,7 @@ impl<'a> BackupRun<'a> {
         done
     }
 
-    /// Looks for missing objects. A key that lacks one is read in full, which repairs it.
+    /// Checks a key for missing objects. If one is missing, reads the key in full to repair it.
     async fn check(&self, key: &KeyStore) -> Result<KeySurvey> {
         let listing = key.list().await?;
         let mut kept = self.backup.saves_in(key, &listing).await?;
@@ -234,7 +233,7 @@ impl<'a> BackupRun<'a> {
         Ok(survey)
     }
 
-    /// A damaged head fails every run. A damaged earlier save has no remedy, and fails only the first.
+    /// Scrubs and repairs a key. A damaged head fails every run; a damaged earlier save, only the first.
     async fn read(&self, key: &KeyStore, kept: &mut KeptSaves) -> Result<()> {
         let (namespace, name) = key.names();
         let source = self.source.store.key(namespace, name);
@@ -261,8 +260,8 @@ impl<'a> BackupRun<'a> {
         Ok(())
     }
 
-    /// A damaged backup of the controllers cannot be repaired, so its generation goes on without one.
-    /// Returns the numbers of the damaged ones.
+    /// Checks the backups of the controllers. Returns the damaged ones, and removes them from their
+    /// generations.
     async fn check_controllers(&mut self) -> Result<Vec<u64>> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
@@ -302,7 +301,7 @@ impl<'a> BackupRun<'a> {
         Ok(damaged)
     }
 
-    /// Returns the generations that are kept.
+    /// Adds this run's generation to the index, and returns the retained generations.
     fn add_generation(&self, keys: &[KeyStore], controllers: Option<u64>) -> Vec<BackupGeneration> {
         let heads = keys.iter().filter_map(|key| Some(self.backup.recorded(key).head()?.save));
         let sizes: Vec<u64> =
@@ -326,7 +325,7 @@ impl<'a> BackupRun<'a> {
         key.delete_objects(survey.garbage.into_iter().collect()).await
     }
 
-    /// Reads the keys that are due, beginning with those that have waited longest.
+    /// Scrubs the keys that are due, least recently read first.
     async fn read_share(&self, mut keys: Vec<(&KeyStore, KeySurvey)>) {
         let read_ms = |key: &KeyStore| self.backup.recorded(key).read_ms;
         keys.sort_by_cached_key(|(key, _)| read_ms(key));
@@ -362,7 +361,7 @@ impl<'a> BackupRun<'a> {
 
 async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)]) -> Result<KeySurvey> {
     let mut survey = KeySurvey { bytes: listing.iter().map(|(_, size)| size).sum(), ..KeySurvey::default() };
-    // Later objects belong to a copy that the next run continues.
+    // Keep newer objects: they belong to an interrupted copy that the next run resumes.
     let largest = kept.largest_id();
     survey.garbage.extend(listing.iter().map(|(name, _)| *name).filter(|name| Some(name.save) < largest));
     for save in kept.newest_first() {
@@ -370,7 +369,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
         let manifest = finding(key.manifest(save.id).await)?.ok();
         match &manifest {
             Some(manifest) => manifest.objects().for_each(|name| _ = survey.garbage.remove(&name)),
-            // The manifest may be put back, and can need any object up to its own.
+            // The damaged manifest may still be repaired, and can refer to any object up to its own save.
             None => survey.garbage.retain(|name| name.save > save.id),
         }
         if manifest.is_none_or(|manifest| key.check_listed(&manifest, listing).is_err()) {
@@ -380,7 +379,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
     Ok(survey)
 }
 
-/// Each name has its own moment in every period, which spreads the reads evenly over the runs.
+/// Returns true if `name` is due for a scrub. A hash of the name spreads the scrubs over the period.
 fn is_due(name: &[u8], read_ms: u64, now_ms: u64) -> bool {
     let period_of = |ms: u64| ms.saturating_add(xxh3_64(name) % READ_PERIOD_MS) / READ_PERIOD_MS;
     period_of(read_ms) < period_of(now_ms)

@@ -24,7 +24,7 @@ fn index_name((serial, copy): IndexName) -> String {
     format!("{serial:020}.{copy}")
 }
 
-/// In ascending order.
+/// Lists the stored copies of the index, in ascending order.
 async fn list_indexes(store: &Store) -> Result<Vec<IndexName>> {
     let parse = |name: &str| {
         let (serial, copy) = name.split_once('.')?;
@@ -36,13 +36,13 @@ async fn list_indexes(store: &Store) -> Result<Vec<IndexName>> {
     Ok(names)
 }
 
-/// The target of `holdfast files backup`, as it was when it was opened.
+/// A snapshot of the target of `holdfast files backup`, taken when it was opened.
 #[derive(Debug)]
 pub struct Backup {
     pub(super) store: Store,
     pub(super) index: Mutex<GenerationIndex>,
     stored: Vec<IndexName>,
-    /// The recorded retention. `Some(0)` is a choice, and `None` leaves it to the default.
+    /// The recorded retention. `Some(0)` is an explicit choice, and `None` means the default.
     pub(super) retention_ms: Option<u64>,
     pub(super) index_damage: Option<String>,
 }
@@ -75,7 +75,7 @@ impl Backup {
                 newest.map_or(Ok(GenerationIndex::default()), |it| GenerationIndex::decode(&it))
             })
             .await?;
-            // Version 0.7 writes 0 into the index also if nobody has chosen a retention.
+            // Ignore a 0 in the index: version 0.7 also writes it if no retention was chosen.
             let retention_ms = store.backup_retention().await?.or(Some(index.keep_ms).filter(|ms| *ms > 0));
             index.keep_ms = retention_ms.unwrap_or(0);
             let is_expected = !stored.is_empty() || index.keep_ms > 0;
@@ -90,17 +90,17 @@ impl Backup {
         }
     }
 
-    /// The recorded retention, or 0 if there is none.
+    /// Returns the recorded retention, or 0 if there is none.
     pub fn keep_ms(&self) -> u64 {
         self.index.lock().keep_ms
     }
 
-    /// The oldest first.
+    /// Returns the generations, oldest first.
     pub fn generations(&self) -> Vec<BackupGeneration> {
         self.index.lock().generations.clone()
     }
 
-    /// The keys that the index knows, and all others that have a readable manifest.
+    /// Returns the keys in the index, and all other keys that have a readable manifest.
     pub async fn keys(&self) -> Result<Vec<KeyStore>> {
         let mut keys = Vec::new();
         for (namespace, names) in &self.index.lock().keys {
@@ -111,7 +111,7 @@ impl Backup {
         Ok(keys)
     }
 
-    /// What it has of one of its keys, including complete saves that no run has recorded.
+    /// Returns the backup's saves of `key`, including complete saves that no run has recorded.
     pub async fn saves(&self, key: &KeyStore) -> Result<KeptSaves> {
         self.saves_in(key, &key.list().await?).await
     }
@@ -132,7 +132,7 @@ impl Backup {
             }
         }
         if kept.largest_id() > known && self.keep_ms() == 0 {
-            // Version 0.5 deletes all earlier saves when it copies one, and leaves the index as it is.
+            // Version 0.5 deletes all earlier saves when it copies a save, without updating the index.
             for save in kept.newest_first().iter().filter(|save| Some(save.id) <= known) {
                 if finding(key.listed_save(save.id, listing).await)?.is_err() {
                     kept.saves.retain(|it| it.save.id != save.id);
@@ -160,7 +160,7 @@ impl Backup {
         }
     }
 
-    /// Reads all saves of one of its keys, and returns those that cannot be restored, each with the cause.
+    /// Reads all saves of `key`, and returns the cause for each save that cannot be restored.
     pub async fn verify_key(&self, key: &KeyStore) -> Result<BTreeMap<SaveId, String>> {
         let kept = self.saves(key).await?;
         let mut read = key.read_saves(kept.saves.iter().map(|it| it.save.id).collect(), None).await?;
@@ -168,7 +168,7 @@ impl Backup {
         Ok(read.damage)
     }
 
-    /// Reads all that belongs to none of [`Self::keys`], and returns what is wrong with it.
+    /// Verifies everything that belongs to none of [`Self::keys`], and returns the problems found.
     pub async fn verify_rest(&self, keys: &[KeyStore]) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.index_damage.clone());
         let generations = self.generations();
@@ -179,7 +179,7 @@ impl Backup {
         for number in numbers {
             problems.extend(finding(self.store.get_controller_backup(number, std::io::sink()).await)?.err());
         }
-        // With an index, a folder that names no key is one that a run has only begun.
+        // Report unknown folders only without an index. With one, they are from an interrupted run.
         if generations.is_empty()
             && let Some(bucket) = &self.store.bucket
         {
@@ -198,7 +198,7 @@ impl Backup {
         let is_found = is_recorded || !objects.is_empty();
         key.delete_objects(objects).await?;
         if let Some(folder) = self.store.directory().map(|root| root.join(key.folder.path())) {
-            // An interrupted write leaves a temporary file.
+            // Remove the folder too, since an interrupted write leaves a temporary file.
             let remove = move || remove_tree(&folder).map_err(|error| FilesError::Store(error.to_string()));
             self.store.counted(blocking(remove)).await?;
         }
@@ -209,7 +209,7 @@ impl Backup {
         Ok(is_found)
     }
 
-    /// The cluster locks a target by URL, so a run that reaches it by another URL is not excluded.
+    /// Fails if another run has written an index. The cluster's lock misses runs that use another URL.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
         if list_indexes(&self.store).await?.iter().all(|name| self.stored.contains(name)) {
             return Ok(());
@@ -227,7 +227,7 @@ impl Backup {
         let outdated = self.stored.clone();
         let serial = outdated.last().map_or(1, |(serial, _)| serial.saturating_add(1));
         for copy in INDEX_COPIES {
-            // A write that fails may have happened.
+            // Record the name first, since a failed write may still have happened.
             self.stored.push((serial, copy));
             self.store.write(&Folder::Generations, &index_name((serial, copy)), vec![bytes.clone()]).await?;
         }
