@@ -1,6 +1,5 @@
 //! Saves do not store POSIX ACLs. With an ACL, a mode's group bits are the mask, the upper limit for named
-//! users and groups. To keep the owning group from gaining those rights, the saved mode uses its own ACL
-//! entry.
+//! users and groups. The owning group must not gain those rights, so the saved mode uses its ACL entry.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 

@@ -56,8 +56,7 @@ impl KeyStore {
                 Err(error) => return Err(error),
             }
         }
-        // Check every object: the directory may be deleted after this save, so lost ones must be replaced
-        // now.
+        // Check every object: the directory may be deleted after this save, so replace lost objects now.
         self.check(&mut base, new, usize::MAX).await.map(|()| base)
     }
 

@@ -25,7 +25,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 pub(crate) struct Bucket {
     pub url: String,
-    /// The directory of a `file://` store.
     pub root: Option<PathBuf>,
     objects: Box<dyn ObjectStore>,
     /// The client for PUTs once the server has demanded a checksum. Some servers reject that header.

@@ -59,7 +59,7 @@ enum Attempt {
     Captured,
     /// A file changed during the attempt.
     Conflict,
-    /// A change might go unnoticed.
+    /// A change might go unnoticed unless the writers are stopped.
     NeedsStop,
 }
 
@@ -148,7 +148,7 @@ pub(crate) struct Capture<'a> {
 }
 
 impl<'a> Capture<'a> {
-    /// The tracker must be attached to the catalog.
+    /// Creates a capture. `tracker` must be attached to `catalog`.
     pub fn new(tracker: &'a mut Tracker, catalog: &'a mut Catalog, memo: Option<&'a mut PieceMemo>) -> Self {
         let spare_extents = match catalog.format {
             SaveFormat::V1 => None,
@@ -173,8 +173,7 @@ impl<'a> Capture<'a> {
 
     /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
     ///
-    /// Before `cooldown_until`, stops the writers at once, so that a busy backend seldom pays for both
-    /// methods.
+    /// Until `cooldown_until`, goes straight to a stop, so that a busy backend seldom pays for both ways.
     pub fn run(
         &mut self,
         writers: &dyn Writers,

@@ -92,7 +92,6 @@ impl Chunk {
     }
 }
 
-/// A chunk at its position in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Extent {
     pub position: u64,

@@ -93,9 +93,8 @@ impl KeyStore {
             }
         }
         // Spare the objects of later saves: if this collection is overdue, a restore may refer to a save that
-        // has expired since. Skip damaged manifests, which would otherwise block collection forever. Only the
-        // first and last save of a generation are read, since the others use no old objects beyond their
-        // parents'.
+        // has expired since. Skip damaged manifests, which would otherwise block collection forever. Read
+        // only the first and last save of a generation, since the others need no further old objects.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);

@@ -1,5 +1,4 @@
-//! Tries every file operation that a program will need in its directory, to detect an unsuitable file system
-//! before data is stored on it.
+//! Detects an unsuitable file system early, by trying every file operation that a program will need.
 
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use rustix::io::Errno;

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 pub(crate) const DELETION_TEXT: &str = "The files of this key were deleted.\n";
 
-/// The object that records a deletion even if its manifest is lost.
+/// Returns the name of the object that records a deletion even if its manifest is lost.
 pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
     ObjectName { save, part: u32::MAX }
 }

@@ -1,5 +1,4 @@
-//! Saves a key's directory to an object store and restores it. Raft and stopping backends are handled
-//! elsewhere.
+//! Saves a key's directory to an object store and restores it. This crate does not depend on Raft.
 //!
 //! A save is a listing of entries whose files are cut into *chunks*. New chunks are uploaded in *packs*, and
 //! the *manifest*, which is written last, leads to the listing. `docs/internals/files-format.md` describes

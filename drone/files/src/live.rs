@@ -84,8 +84,7 @@ impl LiveFiles {
         Self { state, must_save: Arc::new(true.into()), slow_files: Arc::default(), pool: pool.clone() }
     }
 
-    /// Tracks a directory that equals its first save's parent and has no writer yet. Blocks, but reads no
-    /// file.
+    /// Tracks a directory that equals its last save and has no writer yet. Blocks, but reads no file.
     pub fn saved(dir: &Path, exclude: Exclude, pool: &WatchPool) -> Self {
         let files = Self::unsaved(dir, exclude, pool);
         files.must_save.store(false, Relaxed);
@@ -110,7 +109,7 @@ impl LiveFiles {
         self.slow_files.lock().clone()
     }
 
-    /// Blocks while another operation runs.
+    /// Returns true if the directory has inotify watches. Blocks while another operation runs.
     pub fn is_watched(&self) -> bool {
         block_on(self.state.lock()).tracker.is_watched()
     }

@@ -29,7 +29,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// The bits of a mode that are saved.
+    /// Returns the mode bits that are saved for this kind.
     pub fn mode_mask(self) -> u32 {
         if self == Self::Directory { 0o3777 } else { 0o1777 }
     }

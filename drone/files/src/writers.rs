@@ -4,8 +4,7 @@ use std::time::Instant;
 
 /// The processes that write to a directory during a live save. All methods block.
 pub trait Writers: Send + Sync {
-    /// Stops all writers and runs `work`, passing it the time at which the stop expires. Fails if the stop
-    /// ended before `work` did.
+    /// Stops all writers and runs `work` with the stop's deadline. Fails if the stop ended first.
     fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()>;
 
     /// Returns true if a writer may have a direct write in flight, which continues during a stop.

@@ -6,22 +6,21 @@ use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::time::{TimeSpec, TimeValLike};
 use std::{io, ptr};
 
-/// Two readings of the clock that are further apart had a pause between them, in milliseconds.
+/// If two readings of the clock are further apart than this, the process was paused between them.
 const READ_MS_MAX: i64 = 2;
 
-/// A POSIX timer. Children don't inherit it.
+/// A POSIX timer, which children don't inherit.
 ///
 /// The time is absolute, so a pause while it is being set cannot delay the alarm. The calls bypass the C
-/// library, in which libfaketime would mistake it for a time of the wall clock.
+/// library, where libfaketime would mistake the time for wall-clock time.
 #[derive(Debug)]
 pub struct Alarm(libc::c_int);
 
 impl Alarm {
-    /// An alarm that is not set yet.
     pub fn new(signal: Signal) -> io::Result<Self> {
         let event = SigEvent::new(SigevNotify::SigevSignal { signal, si_value: 0 }).sigevent();
         let mut id: libc::c_int = 0;
-        // SAFETY: an event to read and an id to write.
+        // SAFETY: the kernel reads `event` and writes `id`, which are both valid.
         let rc = unsafe {
             libc::syscall(libc::SYS_timer_create, libc::CLOCK_BOOTTIME, &raw const event, &raw mut id)
         };
@@ -29,16 +28,16 @@ impl Alarm {
         Ok(Self(id))
     }
 
-    /// Sets it to a moment of [`boot_ms`], or clears it. A moment that has passed sends the signal at once.
+    /// Sets the alarm to a [`boot_ms`] time, or clears it. A past time sends the signal at once.
     pub fn set(&self, at_boot_ms: Option<i64>) -> io::Result<()> {
-        // Zero clears it, and the kernel counts nanoseconds.
+        // Clamp the time: zero would clear the timer, and the kernel's nanoseconds must not overflow.
         let at_ms = at_boot_ms.map_or(0, |at| at.saturating_add(shift_ms()).clamp(1, i64::MAX / 1_000_000));
         let time = libc::itimerspec {
             it_interval: *TimeSpec::zero().as_ref(),
             it_value: *TimeSpec::milliseconds(at_ms).as_ref(),
         };
         let no_old = ptr::null_mut::<libc::itimerspec>();
-        // SAFETY: a timer of this process and a time to read.
+        // SAFETY: the timer belongs to this process, and the kernel only reads `time`.
         let rc = unsafe {
             libc::syscall(libc::SYS_timer_settime, self.0, libc::TIMER_ABSTIME, &raw const time, no_old)
         };
@@ -46,11 +45,11 @@ impl Alarm {
     }
 }
 
-/// How far the kernel's clock is ahead of [`boot_ms`]: 0 unless a library fakes the time. Errs towards early.
+/// Returns how far the kernel's clock is ahead of a faked [`boot_ms`], rounded down. Normally 0.
 fn shift_ms() -> i64 {
     let kernel_ms = || {
         let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-        // SAFETY: a time to write.
+        // SAFETY: `at` is valid for writes.
         unsafe { libc::syscall(libc::SYS_clock_gettime, libc::CLOCK_BOOTTIME, &raw mut at) };
         TimeSpec::from(at).num_milliseconds()
     };

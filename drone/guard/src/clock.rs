@@ -6,14 +6,14 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 
-/// Below this, a timer sleeps for the whole remaining time, in milliseconds; above, for half of it at most.
+/// A timer sleeps for the whole remaining time if it is below this, and otherwise for half of it.
 const FINE_MS: i64 = 100;
 /// If setting a timer takes longer than this, the machine was suspended in between.
 const SET_MS_MAX: i64 = 5;
-/// How often setting a timer is repeated for that reason.
+/// How often to retry setting a timer after such a suspension.
 const SET_ATTEMPTS_MAX: u32 = 10;
 
-/// `CLOCK_BOOTTIME` in milliseconds, signed like the deadlines that it is compared with.
+/// Returns `CLOCK_BOOTTIME` in milliseconds, signed like the deadlines that it is compared with.
 pub fn boot_ms() -> i64 {
     holdfast_types::boot_clock::boot_ms().cast_signed()
 }
@@ -30,7 +30,6 @@ pub struct BootTimer {
 }
 
 impl BootTimer {
-    /// An unarmed timer, closed on exec.
     pub fn new() -> io::Result<Self> {
         let flags = TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK;
         Ok(Self { fd: TimerFd::new(ClockId::CLOCK_BOOTTIME, flags)? })
@@ -46,7 +45,7 @@ impl BootTimer {
             let before_ms = boot_ms();
             let remaining_ms = at_boot_ms.saturating_sub(before_ms);
             let sleep = match remaining_ms {
-                // Zero would disarm it.
+                // Use one nanosecond, since zero would disarm the timer.
                 ..=0 => TimeSpec::nanoseconds(1),
                 1..=FINE_MS => TimeSpec::milliseconds(remaining_ms),
                 _ => TimeSpec::milliseconds((remaining_ms / 2).max(FINE_MS)),
@@ -59,8 +58,8 @@ impl BootTimer {
         Ok(())
     }
 
-    /// Waits until it fires, one of the descriptors has one of its events (such as `POLLIN`), a signal comes, or
-    /// `timeout_ms` are over (-1: never). A negative descriptor is left out. Returns which descriptors have an event.
+    /// Polls the timer and `fds` until an event, a signal or `timeout_ms` (-1: never), and returns which of
+    /// `fds` are ready. Negative descriptors are ignored.
     pub(crate) fn wait<const N: usize>(
         &self,
         fds: [(RawFd, i16); N],
@@ -78,7 +77,7 @@ impl BootTimer {
         Ok(std::array::from_fn(|at| polled[at].revents != 0))
     }
 
-    /// Takes the expiry, if it has fired. Never blocks.
+    /// Consumes a pending expiry, without blocking.
     pub fn clear(&self) -> io::Result<()> {
         let mut count = [0u8; 8];
         match nix::unistd::read(self.fd.as_fd(), &mut count) {

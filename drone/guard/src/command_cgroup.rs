@@ -19,7 +19,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Where version 2 of the control groups is mounted: alone, or beside version 1.
+/// The mount points of cgroup v2: alone, or beside v1.
 pub(crate) const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// The cgroup that contains a command and all its descendants.
@@ -29,8 +29,7 @@ pub struct ControlGroup {
 }
 
 impl ControlGroup {
-    /// Makes a group below that of this process. Another user than root may do so if the service manager has handed the group
-    /// over to that user (systemd: `Delegate=yes`).
+    /// Creates a child of this process's cgroup. Needs root, or delegation (systemd: `Delegate=yes`).
     pub(crate) fn make() -> io::Result<Self> {
         let groups = fs::read_to_string("/proc/self/cgroup")?;
         let own = groups.lines().find_map(|line| line.strip_prefix("0::/"));
@@ -38,17 +37,17 @@ impl ControlGroup {
         let is_mount = |mount: &&&str| Path::new(mount).join("cgroup.procs").exists();
         let mount = MOUNTS.iter().find(is_mount).ok_or_else(|| io::Error::other("none are mounted"))?;
         let parent = Path::new(mount).join(own);
-        // What enters a group below it needs this right too.
+        // Moving a process into a child cgroup also needs write access to the parent's `cgroup.procs`.
         File::options().write(true).open(parent.join("cgroup.procs"))?;
-        // Guards in different PID namespaces may have the same number, and must never share a group.
+        // Add the time to the name: guards in different PID namespaces may have the same PID.
         let group =
             Self { dir: parent.join(format!("holdfast-{}-{}", std::process::id(), crate::boot_ms())) };
         fs::create_dir(&group.dir)?;
-        // Linux has it since 5.14.
+        // `cgroup.kill` needs Linux 5.14.
         let killable = File::options().write(true).open(group.dir.join("cgroup.kill"));
         let usable =
             killable.and_then(|_| fs::read_to_string(group.dir.join("cgroup.type"))).and_then(|kind| {
-                // Below a threaded cgroup, such as a backend's, it could not be entered.
+                // A cgroup below a threaded one, such as a backend's, could not be entered.
                 if kind.trim() == "domain" {
                     Ok(())
                 } else {
@@ -62,17 +61,16 @@ impl ControlGroup {
         Ok(group)
     }
 
-    /// The group that a guard has reported.
+    /// Wraps the cgroup directory that a guard has reported.
     pub fn reported(dir: PathBuf) -> Self {
         Self { dir }
     }
 
-    /// Where it is, for a report.
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// What [`enter`] needs.
+    /// Opens `cgroup.procs` for [`enter`].
     pub(crate) fn entrance(&self) -> io::Result<File> {
         File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
@@ -96,10 +94,10 @@ impl ControlGroup {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", "read _; echo 1", "lease-watchdog"]).env_clear();
         shell.stdin(input).stdout(output).stderr(Stdio::null());
-        // SAFETY: only system calls between fork and exec, which set no handler.
+        // SAFETY: the closure makes only async-signal-safe calls, and installs no handler.
         unsafe {
             shell.pre_exec(|| {
-                // A service manager signals every process, and a shell may unblock the signals that the guard blocks.
+                // Ignore all signals: a service manager signals every process, and a shell may unblock them.
                 for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_IGN);
                 }
@@ -113,7 +111,7 @@ impl ControlGroup {
         Ok(())
     }
 
-    /// Kills the group, and removes it if it was empty. Returns whether it was; call again until then.
+    /// Kills the group. Once it is empty, removes it and returns true; call this until then.
     pub fn kill(&self) -> io::Result<bool> {
         let killed = fs::write(self.dir.join("cgroup.kill"), "1");
         if self.is_empty()? {
@@ -123,19 +121,18 @@ impl ControlGroup {
         killed.map(|()| false)
     }
 
-    /// Whether nothing in it is alive.
     pub(crate) fn is_empty(&self) -> io::Result<bool> {
         let events = processes::if_there(fs::read_to_string(self.dir.join("cgroup.events")))?;
         Ok(events.is_none_or(|events| events.lines().any(|line| line == "populated 0")))
     }
 
-    /// Asks all of it to end.
+    /// Sends SIGTERM to every process in the group.
     pub(crate) fn term(&self) -> io::Result<()> {
         let look = || {
             let mut members = Vec::new();
             for dir in subtree(&self.dir) {
                 let pids = match fs::read_to_string(dir.join("cgroup.procs")) {
-                    // It was removed meanwhile, or is threaded, so that its processes are listed above it.
+                    // The child cgroup was removed, or is threaded, so that its parent lists its processes.
                     Err(_) if dir != self.dir => continue,
                     pids => pids?,
                 };
@@ -151,13 +148,13 @@ impl ControlGroup {
         })
     }
 
-    /// An empty group that is left costs little, so a failure changes nothing.
+    /// Removes the group, ignoring errors: a leftover empty group costs little.
     fn remove(&self) {
         remove_subtree(&self.dir);
     }
 }
 
-/// A cgroup and those that its processes have created in it, as `holdfast run` does. Parents come first.
+/// Returns `top` and its descendant cgroups (as made by a nested `holdfast run`), parents first.
 pub(crate) fn subtree(top: &Path) -> Vec<PathBuf> {
     let (mut found, mut unread) = (Vec::new(), vec![top.to_owned()]);
     while let Some(dir) = unread.pop() {
@@ -168,16 +165,16 @@ pub(crate) fn subtree(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Removes a cgroup with those below it. The kernel refuses for those with processes.
+/// Removes a cgroup and its descendants, except those that still have processes.
 pub(crate) fn remove_subtree(top: &Path) {
     for dir in subtree(top).into_iter().rev() {
         let _ = fs::remove_dir(dir);
     }
 }
 
-/// Takes this process into the group. Async-signal-safe.
+/// Moves this process into the group. Async-signal-safe.
 pub(crate) fn enter(entrance: &File) -> io::Result<()> {
-    // SAFETY: an open descriptor and a valid buffer; "0" is the process that writes.
+    // SAFETY: the descriptor is open and the buffer is valid. "0" means the writing process.
     let written = unsafe { libc::write(entrance.as_raw_fd(), c"0".as_ptr().cast(), 1) };
     if written == 1 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

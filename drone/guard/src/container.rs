@@ -1,6 +1,5 @@
-//! The guard of a container: it starts the container, holds the deadline, and knows when nothing of it is left. It never
-//! waits for the engine or the disk: it does other things while requests are in flight, and what has to be done at a deadline
-//! is done to the container's processes themselves.
+//! The guard of a container: starts it, enforces its deadline, and detects when no process is left. The guard
+//! never blocks on the engine or the disk, and at a deadline signals the container's processes directly.
 //!
 //! ```text
 //!   drone ──creates──▶ container (with the permit mounted)      guard ◀──pidfd────────── the container's init
@@ -9,19 +8,19 @@
 //!                                                                                            guard dies
 //! ```
 //!
-//! The *permit* is an empty file of the drone that is mounted into the container. A container whose permit is gone cannot
-//! be started, by anybody: the runtime mounts before it runs anything. The guard removes it as soon as it knows that the
-//! container runs, and when it gives up a start. So a start that an engine delayed, for however long, does nothing; and
-//! since the container's control group is joined before anything is mounted, a look at the processes *after* the removal
-//! shows whatever has slipped through. Whether anything is left is thus known without the engine. After [`Report::Started`]
-//! the drone may replace the mount by another obstacle to a start, because no request of the guard is in flight any more.
+//! The *permit* is an empty file of the drone that is mounted into the container. The runtime mounts before
+//! it runs anything, so a container without its permit cannot start. The guard removes the permit once the
+//! container runs or the start is given up, which makes a delayed start harmless. The container joins its
+//! cgroup before any mount, so a process scan *after* the removal finds anything that slipped through,
+//! without the engine's help. After [`Report::Started`] no start request is in flight, and the drone may
+//! replace the mount by another obstacle to a start.
 //!
-//! Invariants, beside those of the module above:
+//! Invariants, in addition to the crate's:
 //!
 //! 1. The container is started at most once, and only before its soft deadline.
-//! 2. What turns out to run after the guard has given up its start is killed at once.
-//! 3. [`Report::Gone`] says that the permit is gone, and that the container's init has ended or none is seen; and if the
-//!    engine has said that it runs and nothing of it was ever seen here, that the engine has removed it.
+//! 2. A container that starts after the guard has given up the start is killed at once.
+//! 3. [`Report::Gone`] means that the permit is gone, and that the container's init has ended or is not
+//!    visible. If the engine reported it running but no process was ever visible, the engine has removed it.
 
 use crate::clock::{BootTimer, boot_ms};
 use crate::commands::Commands;
@@ -45,20 +44,19 @@ use serde::Deserialize;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// A start that the engine has not answered for so long is given up, in milliseconds.
+/// The timeout of the engine's start request.
 const START_MS_MAX: i64 = 60_000;
 /// Timeout for any other request to the engine, after which it is retried.
 const CALL_MS_MAX: i64 = 2_000;
-/// Time between two requests to the engine, in milliseconds.
 const CALL_INTERVAL_MS: i64 = 100;
-/// How long the engine may say that a container runs whose init is not seen here, in milliseconds.
+/// How long the engine may report a container as running while its init is not visible here.
 const UNSEEN_MS_MAX: i64 = 5_000;
-/// How long the engine is given to tell the exit code of a container that has ended, in milliseconds: by itself, and when
-/// it was killed. A busy engine takes seconds to record an exit, and without the code a clean exit counts as a failure.
+/// How long to wait for the engine to report the exit code, after a normal exit and after a kill. A busy
+/// engine takes seconds to record an exit, and without the code a clean exit counts as a failure.
 const EXIT_CODE_MS_MAX: i64 = 10_000;
 const EXIT_CODE_KILLED_MS_MAX: i64 = 300;
 
-/// Guards the container of `arm` to its end.
+/// Starts the container of `arm`, and supervises it until no process is left.
 pub(super) fn guard(
     arm: Arm,
     target: ContainerTarget,
@@ -70,7 +68,7 @@ pub(super) fn guard(
     let deadline = SharedDeadline::new(timeline.hard_at())?;
     precedence::wake_promptly(Pid::this());
     let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target, &deadline));
-    // Everything is forked.
+    // No more forks follow, so the logger may start its thread.
     holdfast_logging::allow_thread();
     let mut commands = Commands::bind(&arm);
     let mut guard = ContainerGuard {
@@ -88,14 +86,14 @@ pub(super) fn guard(
         engine_says_running: false,
         seen: false,
     };
-    // What the drone has said in the meantime counts before the start.
+    // Apply any updates that have arrived, since they may forbid the start.
     guard.take_updates(input);
     match &watchdog {
         Ok(_) => guard.start(),
         Err(e) => guard.discard(Cause::Error, &format!("no watchdog for its deadline: {e}")),
     }
     loop {
-        // The clock first: renewals that came during a pause of this process count.
+        // Read the clock before the updates, so that renewals that arrived during a pause count.
         let now = boot_ms();
         guard.take_updates(input);
         guard.go_on(now);
@@ -121,17 +119,17 @@ pub(super) fn guard(
     }
 }
 
-/// A hunt that never waits.
+/// A non-blocking [`Hunt`], driven by the main loop.
 #[derive(Default)]
 struct Looks {
     hunt: Hunt,
-    /// When the next look is due, in milliseconds of `CLOCK_BOOTTIME`.
+    /// When the next scan is due, in milliseconds of `CLOCK_BOOTTIME`.
     at: i64,
     is_over: bool,
 }
 
 impl Looks {
-    /// Kills what belongs to the container if a look is due; whether it is sure that nothing does.
+    /// Scans for and kills the container's processes if a scan is due. Returns true once none is left.
     fn look(&mut self, remains: &Remains, now: i64) -> bool {
         if now >= self.at {
             let pause = self.hunt.next(remains.look(), log_line);
@@ -142,22 +140,18 @@ impl Looks {
     }
 }
 
-/// The requests that follow the start.
+/// The engine requests that follow the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
-    /// Reads the container's state.
     Inspect,
-    /// SIGTERM, where this process may not send it itself.
+    /// Sends SIGTERM, if this process lacks the permission to send it.
     Term,
-    /// SIGKILL; the engine also thaws a paused container for it.
+    /// Sends SIGKILL, for which the engine also thaws a paused container.
     Kill,
-    /// The exit code of one that has ended.
     ExitCode,
-    /// Removes the container, started or not.
     Remove,
 }
 
-/// Why a start is given up.
 #[derive(PartialEq)]
 enum Cause {
     Late,
@@ -171,17 +165,15 @@ struct PendingRequest {
 }
 
 enum Phase {
-    /// The engine was asked to start it.
     Starting { call: Call, until: i64 },
-    /// The container runs, or has ended already; its init is being looked for.
+    /// The engine has started the container, and the guard is searching for its init.
     Started { since: i64, looks: Looks },
-    /// The container runs.
     Running(Init),
-    /// Nothing of it is left; the exit code is being asked for.
+    /// No process is left, and the guard is waiting for the exit code.
     Ended { until: i64 },
     /// The container must not run: the start has failed, or is given up.
     Discarding(Looks),
-    /// Nothing is left, and all is said.
+    /// No process is left, and the outcome has been reported.
     Over,
 }
 
@@ -214,16 +206,16 @@ struct ContainerGuard {
     latest: Update,
     phase: Phase,
     pending: Option<PendingRequest>,
-    /// When the engine may be asked next.
+    /// The earliest time for the next request to the engine.
     request_at: i64,
     killing: bool,
     /// Kills the other processes of an init that is slow to die.
     others: Looks,
-    /// SIGTERM is due, and this process may not send it.
+    /// True if SIGTERM is due, and this process lacks the permission to send it.
     term_by_engine: bool,
-    /// The engine has said that the container runs, and not yet that it is removed.
+    /// True if the engine last reported the container as running.
     engine_says_running: bool,
-    /// Processes of the container were seen here, so that a look that sees none means something.
+    /// True once the container's processes were visible here. Only then does an empty scan prove anything.
     seen: bool,
 }
 
@@ -233,7 +225,7 @@ impl ContainerGuard {
         if !self.timeline.may_start(now) {
             return self.discard(Cause::Late, "its deadline has passed or its end was asked for");
         }
-        // This was the last look at the clock. What the engine makes of the request is seen to by `go_on`.
+        // If the deadline passes while this request is in flight, `go_on` discards the container.
         match Call::begin(&self.target.engine, "POST", &self.path("/start")) {
             Ok(call) => self.phase = Phase::Starting { call, until: now + START_MS_MAX },
             Err(e) => self.discard(Cause::Error, &e.to_string()),
@@ -244,7 +236,7 @@ impl ContainerGuard {
         format!("/containers/{}{what}", self.target.id)
     }
 
-    /// Makes sure that the container does not run, whatever the engine still does.
+    /// Gives up the start, and ensures that the container does not run, whatever the engine still does.
     fn discard(&mut self, cause: Cause, problem: &str) {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late: cause == Cause::Late, problem: problem.to_owned() });
@@ -260,7 +252,7 @@ impl ContainerGuard {
             TimelineStep::Kill => self.kill(),
         }
         if !matches!(self.phase, Phase::Starting { .. }) {
-            // From then on no one can start it.
+            // Remove the permit, so that the container cannot be started again.
             self.remains.remove_permit();
         }
         match &mut self.phase {
@@ -270,20 +262,20 @@ impl ContainerGuard {
             }
             Phase::Starting { .. } | Phase::Over => {}
             Phase::Started { looks, .. } => {
-                // It must end at the deadline although the engine says nothing.
+                // Kill by scanning, so that the deadline holds even if the engine is silent.
                 if self.killing && looks.look(&self.remains, now) {
                     self.seen |= self.remains.were_seen();
                     self.phase = if self.seen || !self.engine_says_running {
                         Phase::Ended { until: now + EXIT_CODE_KILLED_MS_MAX }
                     } else {
-                        // It runs where it is not seen: the engine alone can end it.
+                        // The container's processes are invisible here, so only the engine can end it.
                         Phase::Discarding(Looks::default())
                     };
                 }
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    // The drone waits only until the last acknowledged deadline, and no more will follow.
+                    // Cap the wait at the hard deadline, after which the drone stops waiting for the code.
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
@@ -291,7 +283,7 @@ impl ContainerGuard {
                     self.request_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
-                    // The kernel kills the others only once init has run, which competes with them for CPU.
+                    // Kill the others too: the kernel does so only once init runs, and they may starve it.
                     self.others.look(&self.remains, now);
                 }
             }
@@ -325,15 +317,15 @@ impl ContainerGuard {
                 return self
                     .discard(Cause::Late, "its deadline or its end came before the engine had started it");
             }
-            // Not known yet whom to send it to: it has only just begun.
+            // The init is not known yet, so kill the container. It has only just started.
             Phase::Started { .. } => return self.kill_now(),
             Phase::Running(init) => {
-                // A shell as first process ignores SIGTERM and passes nothing on.
+                // Signal every process: a shell as init ignores SIGTERM and does not forward it.
                 if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
                     log_line(&format!("cannot look for all processes that are to end: {e}"));
                 }
-                // The engine's init would pass on a second SIGTERM, which makes many programs skip their
-                // clean-up. Signal 0 only checks that this process was allowed to send the first.
+                // `docker-init` would forward a second SIGTERM, which makes many programs skip their
+                // clean-up. It gets signal 0, which only checks the permission to signal it.
                 let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("SIGTERM is left to the engine: {e}"));
@@ -399,13 +391,13 @@ impl ContainerGuard {
         }
     }
 
-    /// Reads what the engine has answered, without waiting.
+    /// Handles the engine's responses, without blocking.
     fn hear(&mut self) {
         if let Phase::Starting { call, .. } = &mut self.phase {
             match call.advance() {
                 Ok(None) => {}
                 Ok(Some(response)) => self.on_start_response(&response),
-                // It may still be started, or have been.
+                // The engine may have started the container, or may still do so.
                 Err(e) => self.discard(Cause::Error, &e.to_string()),
             }
         }
@@ -451,7 +443,7 @@ impl ContainerGuard {
         self.engine_says_running = true;
         self.phase = Phase::Started { since: now, looks: Looks::default() };
         self.request_at = i64::MIN;
-        // The machine may have slept, or this process been stopped, since the request.
+        // Recheck the deadline: the machine or this process may have been paused since the request.
         if !self.timeline.may_start(now) {
             self.timeline.update(Update { end: Some(EndNow::Hard), ..self.latest });
             self.timeline.due(now);
@@ -463,7 +455,7 @@ impl ContainerGuard {
         match request {
             Request::Inspect => self.inspected(response),
             Request::Term => self.term_by_engine = false,
-            // Its effect shows in the processes.
+            // Ignore the response: the guard sees the effect in the processes.
             Request::Kill => {}
             Request::Remove => {
                 if response.is_success() || response.status == NOT_FOUND {
@@ -472,7 +464,7 @@ impl ContainerGuard {
             }
             Request::ExitCode => match serde_json::from_slice::<Waited>(&response.body) {
                 Ok(waited) if response.is_success() => self.exited(Some(waited.status_code)),
-                // It may have been removed.
+                // The container may have been removed.
                 _ => self.exited(None),
             },
         }
@@ -486,11 +478,11 @@ impl ContainerGuard {
         };
         self.engine_says_running = inspected.running;
         if !inspected.running {
-            // An engine that was restarted may have lost track of it.
+            // Check the cgroup too, since a restarted engine may have lost track of the container.
             if !container_processes::members(&self.target.id).is_ok_and(|left| left.is_empty()) {
                 return self.unseen(since, "the engine says that it has ended, but its cgroup is not empty");
             }
-            // It was short.
+            // The container exited before its init was found.
             report(&Report::Started { pid: 0 });
             return self.exited(Some(inspected.exit_code));
         }
@@ -501,7 +493,7 @@ impl ContainerGuard {
         }
     }
 
-    /// A container that cannot be watched must not run.
+    /// Discards the container if its init stays invisible for too long, since it cannot be guarded.
     fn unseen(&mut self, since: i64, problem: &str) {
         if boot_ms() - since >= UNSEEN_MS_MAX {
             self.discard(
@@ -521,9 +513,9 @@ impl ContainerGuard {
         let phase = match &self.phase {
             Phase::Starting { until, .. } | Phase::Ended { until } => Some(*until),
             Phase::Started { looks, .. } if self.killing => Some(looks.at),
-            // The kill is repeated until it has worked.
+            // Wake up to repeat the kill until it takes effect.
             Phase::Running(_) if self.killing => Some(now + CALL_INTERVAL_MS),
-            // The permit is not gone yet.
+            // Poll until the permit is gone.
             Phase::Over => Some(now + CALL_INTERVAL_MS),
             Phase::Started { .. } | Phase::Running(_) => None,
             Phase::Discarding(looks) => Some(looks.at),
@@ -536,7 +528,6 @@ impl ContainerGuard {
         wakes.into_iter().flatten().min().unwrap_or(i64::MAX)
     }
 
-    /// Waits for the drone, the engine, the end of the container or the timer.
     fn wait(&mut self, input: &mut Input, timer: &BootTimer, commands: Option<&Commands>) -> io::Result<()> {
         let nothing = (-1, 0);
         let starting = if let Phase::Starting { call, .. } = &self.phase { call.interest() } else { nothing };
@@ -545,13 +536,13 @@ impl ContainerGuard {
         let commands = commands.map_or(nothing, |commands| (commands.poll_fd(), libc::POLLIN));
         timer
             .wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, pending, commands], -1)?;
-        // The clock first: an answer that came too late does not count.
+        // Check the deadline first, so that a late response to the start is ignored.
         self.hold_deadline(input);
         self.hear();
         Ok(())
     }
 
-    /// A start that is still in flight when it is no longer allowed is given up before its answer is read.
+    /// Applies updates, and gives up a start in flight if its deadline has passed.
     fn hold_deadline(&mut self, input: &mut Input) {
         let now = boot_ms();
         self.take_updates(input);

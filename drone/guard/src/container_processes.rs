@@ -1,8 +1,7 @@
-//! The processes of a container, found and killed without its engine: by the control group, whose path holds the
-//! container's id whatever engine and driver made it. The id is long and random, so that no other process is meant.
+//! Finds and kills a container's processes without its engine. With every engine and cgroup driver, their
+//! cgroup path contains the container's id, which is too long and random to match another process.
 //!
-//! A process is first opened as a handle, then its cgroup is checked, and then the handle is used. So a pid
-//! that is reused meanwhile does no harm.
+//! Each process is opened as a pidfd before its cgroup is checked, so PID reuse does no harm.
 
 use crate::processes;
 use std::collections::HashSet;
@@ -12,21 +11,21 @@ use std::os::fd::{AsRawFd, OwnedFd};
 /// PID 1 of a container's PID namespace, whose exit ends all its other processes.
 #[derive(Debug)]
 pub struct Init {
-    /// As this process sees it.
+    /// The PID in this process's namespace.
     pub pid: i32,
-    /// Readable once the process, and with it everything in its namespace, has ended.
+    /// A pidfd, readable once the init and thus its whole namespace have ended.
     pub handle: OwnedFd,
 }
 
 impl Init {
-    /// The process of that number, if it belongs to the container; none if it does not, or has ended.
+    /// Opens `pid`, or returns `None` if it has ended or does not belong to the container.
     pub fn open(container: &str, pid: i32) -> io::Result<Option<Self>> {
         let Some(handle) = processes::handle(pid)? else { return Ok(None) };
         Ok(belongs(container, pid)?.then_some(Self { pid, handle }))
     }
 
-    /// The container's first process, found among all of the machine. `None` while the runtime has started several, as gVisor
-    /// does: the end of the wrong one would be taken for the end of the container.
+    /// Finds the container's init by scanning all processes. Returns `None` if the runtime has started
+    /// several, as gVisor does, since the wrong one's exit would be mistaken for the container's.
     pub fn find(container: &str) -> io::Result<Option<Self>> {
         match roots(container)?[..] {
             [pid] if is_first_in_namespace(pid)? => Self::open(container, pid),
@@ -38,28 +37,28 @@ impl Init {
         processes::is_readable(self.handle.as_raw_fd())
     }
 
-    /// Sends it a signal; EPERM if it is not ours to do. It takes effect later if the container is paused.
+    /// Sends a signal, which a paused container gets later. Fails with `EPERM` without permission.
     pub fn signal(&self, signal: i32) -> io::Result<()> {
         processes::signal(&self.handle, signal)
     }
 }
 
-/// Kills every process of the container, and says how many there were. What was being forked meanwhile is found by the
-/// next call. Fails if any process of the machine cannot be looked at: then nothing can be said.
+/// Kills every process of the container, and returns how many it found. The next call finds any that were
+/// being forked. Fails if any process on the machine cannot be inspected.
 pub fn kill_all(container: &str) -> io::Result<usize> {
     let mut found = 0;
     for pid in members(container)? {
         let Some(handle) = processes::handle(pid)? else { continue };
         if belongs(container, pid)? {
             found += 1;
-            // Who may not do this counts what is there all the same, and has the engine do it.
+            // Ignore `EPERM`: the process still counts, and the caller asks the engine to kill it.
             let _ = processes::signal(&handle, libc::SIGKILL);
         }
     }
     Ok(found)
 }
 
-/// Sends SIGTERM once to each process of the container except init. Those of other users may be out of reach.
+/// Sends SIGTERM once to each process of the container except init, as far as permissions allow.
 ///
 /// Does nothing under gVisor. There the first process is the sandbox, which forwards signals, and is killed
 /// if the gofer (its file server, the init of another PID namespace) exits.
@@ -86,7 +85,7 @@ pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
     })
 }
 
-/// Numbers of the processes in the container's control group that have not ended.
+/// Returns the PIDs of the live processes in the container's cgroup.
 pub fn members(container: &str) -> io::Result<Vec<i32>> {
     let mut members = Vec::new();
     for pid in processes::pids()? {
@@ -97,7 +96,7 @@ pub fn members(container: &str) -> io::Result<Vec<i32>> {
     Ok(members)
 }
 
-/// The members whose parents are outside the container: those that its runtime has started.
+/// Returns the processes that the runtime has started: members whose parents are outside the container.
 fn roots(container: &str) -> io::Result<Vec<i32>> {
     let members: HashSet<i32> = members(container)?.into_iter().collect();
     let mut roots = Vec::new();
@@ -108,13 +107,13 @@ fn roots(container: &str) -> io::Result<Vec<i32>> {
     Ok(roots)
 }
 
-/// Whether this process is in the container's control group, or one below it, and has not ended.
+/// Returns true if `pid` is alive and in the container's cgroup, or below it.
 pub fn belongs(container: &str, pid: i32) -> io::Result<bool> {
     let Some(groups) = processes::read(pid, "cgroup")? else { return Ok(false) };
     Ok(names(&String::from_utf8_lossy(&groups), container) && processes::one(pid)?.is_some_and(|p| !p.zombie))
 }
 
-/// Whether `/proc/PID/cgroup` names the container: `…/docker/ID`, `…/docker-ID.scope`, or a group below.
+/// Returns true if `/proc/PID/cgroup` names the container, as in `docker/ID` or `docker-ID.scope`.
 fn names(groups: &str, container: &str) -> bool {
     let is_it = |part: &str| {
         let part = part.strip_suffix(".scope").unwrap_or(part);
@@ -128,7 +127,7 @@ fn is_first_in_namespace(pid: i32) -> io::Result<bool> {
     Ok(status.is_some_and(|status| is_first(&String::from_utf8_lossy(&status))))
 }
 
-/// `NSpid` holds the process' numbers from ours to the innermost namespace.
+/// Returns true if `NSpid` in a process's status shows it as PID 1 of a nested namespace.
 fn is_first(status: &str) -> bool {
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     let numbers: Vec<&str> = numbers.map(|line| line.split_ascii_whitespace().collect()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The hard deadline in a page of memory that the guard shares with the process that watches over it.
+//! Shares the hard deadline between the guard and its init or watchdog, through a page of memory.
 
 use std::io;
 use std::ptr::NonNull;
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 /// The hard deadline, in milliseconds of `CLOCK_BOOTTIME`. Forked children see every change.
 ///
-/// Unlike a pipe, a shared page delivers a change without the other process running, even if it is stopped.
+/// Unlike a pipe, a shared page delivers a change even while the other process is stopped.
 #[derive(Debug)]
 pub struct SharedDeadline {
     page: NonNull<Page>,
@@ -14,14 +14,14 @@ pub struct SharedDeadline {
 
 struct Page {
     hard_boot_ms: AtomicI64,
-    /// 0 until it is known.
+    /// The PID of the container's init, or 0 until it is known.
     container_init: AtomicI32,
 }
 
 impl SharedDeadline {
-    /// With this deadline. The page is never unmapped: a guard and its children need it to their end.
+    /// Maps the page. It is never unmapped, since the guard and its children use it until they exit.
     pub fn new(hard_boot_ms: i64) -> io::Result<Self> {
-        // SAFETY: an anonymous mapping at an address of the kernel's choice touches nothing that exists.
+        // SAFETY: an anonymous mapping at an address that the kernel chooses affects no existing memory.
         let page = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -43,22 +43,19 @@ impl SharedDeadline {
         Ok(shared)
     }
 
-    /// Moves it.
     pub fn set(&self, hard_boot_ms: i64) {
         self.page().hard_boot_ms.store(hard_boot_ms, Ordering::SeqCst);
     }
 
-    /// Where it stands.
     pub fn get(&self) -> i64 {
         self.page().hard_boot_ms.load(Ordering::SeqCst)
     }
 
-    /// Records which process to kill first at the deadline.
     pub fn set_container_init(&self, pid: i32) {
         self.page().container_init.store(pid, Ordering::SeqCst);
     }
 
-    /// The pid of the container's init, once the guard has found it. Another process may have that pid by now.
+    /// Returns the PID of the container's init, if known. The PID may have been reused since.
     pub fn container_init(&self) -> Option<i32> {
         Some(self.page().container_init.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
     }

@@ -1,5 +1,5 @@
-//! Whether a process may have a direct write in flight. Such a write goes on while the process is stopped,
-//! for any length of time, and changes its file's times only when it begins.
+//! Detects whether a process may have a direct write in flight. Such a write continues while the process is
+//! stopped, for any length of time, and changes its file's times only when it begins.
 
 use crate::processes::{self, if_there};
 use std::collections::HashSet;
@@ -9,9 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 
 const RING: &str = "anon_inode:[io_uring]";
 
-/// `task` is the directory of a thread below `/proc/PID`, and `maps` its mappings.
+/// Checks one process. `task` is a thread's directory below `/proc/PID`, and `maps` is its mappings.
 pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result<bool> {
-    // AIO is asynchronous only for direct I/O, and its descriptor may have been closed since.
+    // Any AIO context counts: it implies direct I/O, and the descriptor may have been closed since.
     if maps.contains(" /[aio]") {
         return Ok(true);
     }
@@ -50,10 +50,10 @@ fn is_direct_writer(fdinfo: &str) -> bool {
     flags.is_none_or(|flags| flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY)
 }
 
-/// Whether an io_uring has completed all submissions and holds no files. Every libuv program has such a ring.
+/// Returns true if an io_uring has no pending requests and no registered files, as is usual with libuv.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    // A poll that repeats has many completions, which could make up for one that is missing.
+    // A multishot poll has many completions, which could hide a missing completion.
     let has_polls = fdinfo.contains("PollList:\n ");
     !has_polls
         && submitted.is_some()

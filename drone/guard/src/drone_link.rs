@@ -1,5 +1,5 @@
-//! What the guard hears from drones and tells them: the one that started it through its standard input and output, later
-//! ones through a Unix socket in the backend's directory.
+//! The guard's connection to drones: stdin and stdout for the drone that started it, and a Unix socket in the
+//! backend's directory for later drones.
 //!
 //! ```text
 //!   drone that started it ──stdin──▶ ┌───────┐ ◀──guard.sock── a later drone: Update…
@@ -8,11 +8,11 @@
 //!                                        └──▶ outcome: all reports, once nothing is left
 //! ```
 //!
-//! Only the most recent connection may send commands. A later drone gets every report from the first on, so it learns of the
-//! backend's life as the first drone did; if the guard has ended, it reads the same reports from the outcome.
-//! No drone can delay the guard, which never waits for one and drops one that does not read. What connects must run as the
-//! guard's user or root, in the guard's PID namespace, and not below the guard: so a backend cannot move its own deadline.
-//! And no drone can set a deadline further ahead than the expiry of the lease that the guard was started with.
+//! Only the most recent connection may send updates. A later drone gets all reports replayed, or reads them
+//! from the outcome file if the guard has ended. The guard never waits for a drone, and drops one that does
+//! not read. To keep a backend from moving its own deadline, a peer must run as the guard's user or root, in
+//! the guard's PID namespace, and not below the guard. No drone can set a deadline further ahead than the
+//! length of the lease that the guard was started with.
 
 use crate::clock::boot_ms;
 use crate::log::log_line;
@@ -30,22 +30,19 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Bytes read from a drone at once. The buffer is on the stack, which the guard's init duplicates.
+/// The size of a read from a drone. It is small, since the guard's init duplicates the stack.
 const CHUNK_BYTES: usize = 2 * 1024;
-/// Name of the socket in the backend's directory.
 pub const SOCKET: &str = "guard.sock";
-/// Name of the file that says how the backend ended, in its directory.
+/// The name of the file, in the backend's directory, that records how the backend ended.
 pub const OUTCOME: &str = "outcome";
-/// Reports that are kept for later drones; a life has fewer.
+/// The limit on the reports kept for later drones. No backend produces this many.
 pub const REPORTS_MAX: usize = 32;
 
-/// What was reported, and to whom. One for the process, which guards one backend.
+/// The reports so far and their destination. This is global, since a process guards one backend.
 struct Told {
-    /// Lines.
     reports: Vec<String>,
-    /// The later drone that commands now.
+    /// The connection to the current drone, unless that is the drone on stdin.
     drone: Option<UnixStream>,
-    /// The backend's directory.
     dir: Option<PathBuf>,
 }
 
@@ -71,7 +68,7 @@ pub(super) fn report(report: &Report) {
     if *report != Report::EndAsked {
         send(&mut told, &line);
     }
-    // After the drone knows, since the disk may hang.
+    // Write the outcome only after sending the report, since the disk may hang.
     if matches!(report, Report::Gone)
         && let Some(dir) = &told.dir
         && let Err(e) = write_outcome(dir, &told.reports)
@@ -80,8 +77,8 @@ pub(super) fn report(report: &Report) {
     }
 }
 
-/// Tells the drone that this process has written its last file, so that the drone need not wait for its exit.
-/// That takes as long as the kernel needs to free the files of a sandbox.
+/// Closes the connection once the guard has written its last file, so that the drone need not wait for the
+/// guard's exit, which lasts until the kernel has freed a sandbox's files.
 pub(super) fn hang_up() {
     holdfast_logging::flush();
     let _ = told().drone.take().map(|drone| drone.shutdown(Shutdown::Write));
@@ -94,7 +91,7 @@ fn send(told: &mut Told, line: &str) {
     if let Some(drone) = &mut told.drone
         && drone.write_all(line.as_bytes()).is_err()
     {
-        // It is gone, or does not read. A later drone gets every report.
+        // Drop a drone that is gone or does not read. A later drone gets all reports replayed.
         told.drone = None;
     }
 }
@@ -107,18 +104,16 @@ fn write_outcome(dir: &Path, reports: &[String]) -> io::Result<()> {
     fs::rename(aside, dir.join(OUTCOME))
 }
 
-/// A path to the socket that is short enough, however long the directory's is: through a descriptor of the directory,
-/// which has to stay open meanwhile.
+/// Returns a short path to the socket through the descriptor `dir`, which must stay open meanwhile.
 pub fn socket_path(dir: &File) -> PathBuf {
     path_in(dir, SOCKET)
 }
 
-/// As [`socket_path`], for any name in the directory.
+/// Like [`socket_path`], for any name in the directory.
 pub fn path_in(dir: &File, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
 
-/// Creates a socket for drones in the backend's directory.
 pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
     let dir = File::open(dir)?;
     let path = path_in(&dir, name);
@@ -128,11 +123,11 @@ pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-/// Bytes, of which lines are taken.
+/// A buffer that splits incoming bytes into lines.
 #[derive(Default)]
 pub(crate) struct Lines {
     bytes: Vec<u8>,
-    /// So many bytes are known to hold no line break, so that a long line is searched only once.
+    /// The length of the prefix that has no line break, so that a long line is searched only once.
     searched: usize,
 }
 
@@ -146,7 +141,7 @@ impl Lines {
         Some(line)
     }
 
-    /// Adds what was read; an error if that is no line.
+    /// Appends `bytes`. Fails if the buffer exceeds the size limit of a line.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.bytes.extend_from_slice(bytes);
         if self.bytes.len() > LINE_BYTES_MAX {
@@ -156,27 +151,25 @@ impl Lines {
     }
 }
 
-/// What comes from drones.
+/// Receives updates from drones.
 pub(super) struct Input {
-    /// Readable when anything below is.
+    /// Readable when stdin, the listener or the later drone's socket is.
     epoll: Epoll,
     stdin: Lines,
-    /// The drone that started it is gone, has sent what is no line, or has a successor.
+    /// True once the first drone is gone, has sent an overlong line, or has been replaced.
     stdin_ended: bool,
     listener: Option<UnixListener>,
     later: Option<(UnixStream, Lines)>,
-    /// What a later drone gets first, with the latest update.
+    /// The greeting for a later drone, kept current with the latest update.
     hello: Option<Hello>,
-    /// The lease's expiry, as the drone that started it has said.
+    /// The length of the lease, as given by the drone that started the guard.
     expiry_ms: u64,
-    /// [`Report::Ready`] was reported.
     is_ready: bool,
-    /// An update waits for [`Report::Holds`].
+    /// True if an update still needs a [`Report::Holds`] in response.
     owes_answer: bool,
 }
 
 impl Input {
-    /// From the drone that started it.
     pub(super) fn new() -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         // SAFETY: descriptor 0 stays open for the life of the guard.
@@ -195,14 +188,14 @@ impl Input {
         })
     }
 
-    /// The first update, as far as it counts. Its expiry counts from now on, whatever later updates say.
+    /// Records the lease length from the first update, for good. Returns the update, clamped to that length.
     pub(super) fn armed(&mut self, update: Update) -> Update {
         self.expiry_ms = update.expiry_ms.unwrap_or(EXPIRY_MS_MAX).min(EXPIRY_MS_MAX);
         self.owes_answer = update.acknowledge;
         update.within(self.expiry_ms, boot_ms())
     }
 
-    /// Answers the updates so far, which have taken effect.
+    /// Sends [`Report::Holds`] if an update asked for it. The updates must have taken effect.
     pub(super) fn acknowledge(&mut self, hard_boot_ms: i64) {
         if std::mem::take(&mut self.owes_answer)
             && let Some(line) = line(&Report::Holds { hard_boot_ms })
@@ -211,7 +204,7 @@ impl Input {
         }
     }
 
-    /// Waits for the first line; none if the drone goes away before it.
+    /// Waits for the first line. Returns `None` if the drone disconnects first.
     pub(super) fn first_line(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some(line) = self.stdin.take() {
@@ -224,7 +217,7 @@ impl Input {
         }
     }
 
-    /// Lets later drones connect. If that fails the guard still works, but a later drone ends the backend.
+    /// Listens for later drones. If that fails the guard still works, but a later drone ends the backend.
     pub(super) fn listen(&mut self, backend: &str, arm: &Arm) {
         let Some(dir) = arm.log.as_deref().and_then(Path::parent) else { return };
         told().dir = Some(dir.to_owned());
@@ -247,11 +240,11 @@ impl Input {
         }
     }
 
-    /// What drones have said since, without waiting.
+    /// Returns the updates received since the last call, and accepts later drones. Does not block.
     pub(super) fn updates(&mut self) -> Vec<Update> {
         let mut updates = self.read_updates();
         while let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
-            // What the earlier drone has said until now belongs in the greeting.
+            // Drain the previous drone's updates first, so that the greeting includes them.
             updates.extend(self.read_updates());
             if let Err(e) = self.take_on(stream) {
                 log_line(&format!("a later drone could not be greeted: {e}"));
@@ -260,7 +253,7 @@ impl Input {
         updates
     }
 
-    /// What the drone that commands now has said.
+    /// Reads the pending updates from the current drone.
     fn read_updates(&mut self) -> Vec<Update> {
         let mut lines = Vec::new();
         while !self.stdin_ended && processes::is_readable(libc::STDIN_FILENO) {
@@ -296,12 +289,11 @@ impl Input {
         updates
     }
 
-    /// What to wait for.
     pub(super) fn poll_fd(&self) -> RawFd {
         self.epoll.0.as_raw_fd()
     }
 
-    /// A later drone commands from now on.
+    /// Greets a later drone, and makes it the current drone.
     fn take_on(&mut self, stream: UnixStream) -> io::Result<()> {
         check_peer(&stream)?;
         stream.set_nonblocking(true)?;
@@ -353,14 +345,14 @@ impl Input {
     }
 }
 
-/// Refuses what may not command this guard.
+/// Fails unless the peer is allowed to control this guard.
 pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
     let refuse = |problem: String| Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
     let (pid, uid) = peer_credentials(stream)?;
     if uid != 0 && uid != nix::unistd::geteuid().as_raw() {
         return refuse(format!("process {pid} runs as another user, {uid}"));
     }
-    // 0 is a process that cannot be seen from here.
+    // A PID of 0 means that the peer is not visible in this PID namespace.
     let namespace = |process: String| fs::read_link(format!("/proc/{process}/ns/pid"));
     if pid <= 0 || namespace(pid.to_string())? != namespace("self".to_owned())? {
         return refuse(format!("process {pid} is in another PID namespace, as backends are"));
@@ -376,11 +368,11 @@ pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Process number, as seen from here, and user of the process that has connected.
+/// Returns the peer's PID, in this namespace, and its user id.
 pub(crate) fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
     let mut credentials = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
     let mut length = size_of::<libc::ucred>() as libc::socklen_t;
-    // SAFETY: an open socket, and a struct of that length to write to.
+    // SAFETY: the socket is open, and `credentials` is writable for `length` bytes.
     let rc = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
@@ -393,7 +385,7 @@ pub(crate) fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
     if rc == 0 { Ok((credentials.pid, credentials.uid)) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Reads what is there; whether more may come.
+/// Reads all available bytes into `lines`. Returns false once the connection has ended.
 fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
     let mut chunk = [0u8; CHUNK_BYTES];
     loop {

@@ -10,31 +10,26 @@ use std::path::Path;
 
 /// The largest response: an inspected container with the largest allowed environment, escaped.
 pub const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// HTTP's status of what the engine does not know.
 pub const NOT_FOUND: u16 = 404;
-/// Most answers such as `100 Continue` before the final one. Each takes a frame of the stack.
+/// The limit on interim responses such as `100 Continue`. Each takes a stack frame.
 const INTERIM_ANSWERS_MAX: usize = 8;
-/// Most header fields of an answer.
 const HEADERS_MAX: usize = 64;
-/// Largest part of an answer's body that is quoted as the engine's message, in bytes.
+/// The size limit of the engine's message in an error.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// An answer of the engine.
+/// An HTTP response from the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// Of HTTP.
     pub status: u16,
-    /// Complete.
     pub body: Vec<u8>,
 }
 
 impl Answer {
-    /// Whether it was done.
     pub fn is_success(&self) -> bool {
         (200..300).contains(&self.status)
     }
 
-    /// What the engine says of a failure.
+    /// Returns the engine's error message, with the status code.
     pub fn message(&self) -> String {
         #[derive(Deserialize)]
         struct Message {
@@ -50,21 +45,19 @@ impl Answer {
     }
 }
 
-/// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The engine does not take the connection: it has not got the request.
+    /// The connection failed, so the engine did not get the request.
     #[error("the engine is not reached: {0}")]
     NotReached(io::Error),
-    /// The connection broke: the engine may have got the request, and may still do it.
+    /// The connection broke. The engine may have got the request, and may still execute it.
     #[error("the engine has not answered: {0}")]
     Broken(io::Error),
-    /// Not HTTP, or too long: the same.
+    /// The response is invalid or too long. The engine may have executed the request.
     #[error("the engine's answer is not understood: {0}")]
     NotUnderstood(String),
 }
 
-/// A request in flight.
 #[derive(Debug)]
 pub struct Call {
     socket: Socket,
@@ -73,12 +66,12 @@ pub struct Call {
 }
 
 impl Call {
-    /// Begins a request without a body. The path must be one of an HTTP request line.
+    /// Starts a request without a body. `path` must be valid in an HTTP request line.
     pub fn begin(engine: &Path, method: &str, path: &str) -> Result<Self, CallError> {
         let connect = || {
             let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
             socket.set_nonblocking(true)?;
-            // Done at once, or refused: with a full queue too.
+            // A non-blocking Unix connect succeeds or fails at once, even with a full backlog.
             socket.connect(&SockAddr::unix(engine)?)?;
             Ok(socket)
         };
@@ -90,13 +83,13 @@ impl Call {
         Ok(Self { socket, unsent: request.into_bytes(), received: Vec::new() })
     }
 
-    /// The descriptor to poll, and for what.
+    /// Returns the descriptor and the events to poll for.
     pub fn interest(&self) -> (RawFd, libc::c_short) {
         let events = if self.unsent.is_empty() { libc::POLLIN } else { libc::POLLIN | libc::POLLOUT };
         (self.socket.as_raw_fd(), events)
     }
 
-    /// Continues as far as that is possible without waiting. The answer, once it is there.
+    /// Sends and receives without blocking. Returns the response once it is complete.
     pub fn advance(&mut self) -> Result<Option<Answer>, CallError> {
         while !self.unsent.is_empty() {
             match self.socket.write(&self.unsent) {
@@ -106,7 +99,7 @@ impl Call {
                 Err(e) => return Err(CallError::Broken(e)),
             }
         }
-        // Parsing starts at the first byte, so it waits until all that has arrived is read.
+        // Read everything available before parsing, since each parse restarts at the first byte.
         let room = (ANSWER_BYTES_MAX + 1).saturating_sub(self.received.len());
         let read = (&self.socket).take(room as u64).read_to_end(&mut self.received);
         if self.received.len() > ANSWER_BYTES_MAX {
@@ -121,7 +114,7 @@ impl Call {
     }
 }
 
-/// Makes a request and waits for its answer: for a process that has nothing else to do.
+/// Sends a request, and blocks until the response arrives or `wait_ms_max` has passed.
 pub fn ask(engine: &Path, method: &str, path: &str, wait_ms_max: i64) -> Result<Answer, CallError> {
     let until = boot_ms().saturating_add(wait_ms_max);
     let mut call = Call::begin(engine, method, path)?;
@@ -135,12 +128,12 @@ pub fn ask(engine: &Path, method: &str, path: &str, wait_ms_max: i64) -> Result<
         }
         let (fd, events) = call.interest();
         let mut poll = libc::pollfd { fd, events, revents: 0 };
-        // SAFETY: one valid pollfd.
+        // SAFETY: `poll` is one valid `pollfd`.
         unsafe { libc::poll(&raw mut poll, 1, i32::try_from(left_ms).unwrap_or(i32::MAX)) };
     }
 }
 
-/// Whether an inspected container runs.
+/// Returns true if the response to an inspect request says that the container runs.
 pub fn is_running(inspected: &Answer) -> bool {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -155,12 +148,12 @@ pub fn is_running(inspected: &Answer) -> bool {
     serde_json::from_slice::<Inspected>(&inspected.body).is_ok_and(|inspected| inspected.state.running)
 }
 
-/// Reads an answer; none while it is incomplete. `ended` says that no more comes.
+/// Parses a response, or returns `None` while it is incomplete. `ended` means that EOF was reached.
 pub fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
     parse_after(bytes, ended, 0)
 }
 
-/// Reads what follows `interim` answers with a status below 200.
+/// Parses the bytes that follow `interim` responses with a status below 200.
 fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answer>, String> {
     if interim > INTERIM_ANSWERS_MAX {
         return Err(format!("more than {INTERIM_ANSWERS_MAX} interim answers"));
@@ -174,7 +167,6 @@ fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answe
     let status = head.code.ok_or("no status")?;
     let rest = bytes.get(head_bytes..).unwrap_or_default();
     if (100..200).contains(&status) {
-        // Something before the answer itself.
         return parse_after(rest, ended, interim + 1);
     }
     let header = |name: &str| {

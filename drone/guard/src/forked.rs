@@ -7,7 +7,8 @@ use nix::unistd::{ForkResult, Pid, fork, setpgid};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Leaves the guard's process group, so that one signal does not stop both, and its pipes, whose ends must be seen when it dies.
+/// Leaves the guard's process group, so that one signal cannot stop both. Also closes the guard's stdin and
+/// stdout, so that the drone sees EOF when the guard dies.
 pub fn detach() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
@@ -21,7 +22,7 @@ pub fn detach() {
 /// Tries `step` in a child, for steps that cannot be undone or for which a seccomp filter may kill the caller. This process must
 /// have a single thread.
 pub fn rehearse(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    // SAFETY: with one thread, the child may do everything the parent may.
+    // SAFETY: this process has one thread, so the child is not limited to async-signal-safe calls.
     let ForkResult::Parent { child } = unsafe { fork() }? else {
         let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
         let code = step().map_or_else(|e| e.raw_os_error().unwrap_or(libc::EPERM), |()| 0);
@@ -38,7 +39,7 @@ pub fn rehearse(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Ends a forked process. One that has failed may have said why.
+/// Exits a forked process. On failure, flushes the log first.
 pub fn exit_now(code: i32) -> ! {
     if code != 0 {
         holdfast_logging::flush();

@@ -1,6 +1,6 @@
-//! Stops all processes of a backend, and lets them go on. SIGKILL ends them even while they are stopped.
+//! Freezes and thaws all processes of a backend. SIGKILL ends them even while they are frozen.
 //!
-//! Prefers the freezer of cgroup v2, which is atomic and sends no signal. That of v1 delays SIGKILL, so is unused.
+//! Prefers the cgroup v2 freezer, which is atomic and sends no signal. The v1 freezer would delay SIGKILL.
 
 use crate::command_cgroup::{MOUNTS, subtree};
 use crate::container_processes;
@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const FREEZE: &str = "cgroup.freeze";
-/// The kernel announces a frozen cgroup at most every 10 ms, so it is polled, with pauses that grow to this.
+/// The longest pause when polling a freeze. The kernel's own notification can take 10 ms.
 const POLL_MAX: Duration = Duration::from_millis(2);
 
-/// Where kernels of different versions wait in `vfork`.
+/// The `wchan` values of a thread that waits in `vfork`, across kernel versions.
 const VFORK_WAITS: [&[u8]; 3] = [b"kernel_clone", b"wait_for_vfork_done", b"_do_fork"];
 
 /// How a backend's processes are found and stopped.
@@ -31,7 +31,7 @@ const VFORK_WAITS: [&[u8]; 3] = [b"kernel_clone", b"wait_for_vfork_done", b"_do_
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Freezer {
     Cgroup(PathBuf),
-    /// SIGSTOP to the guard's descendants, but for the one that holds the deadline.
+    /// SIGSTOP to the guard's descendants, except `deputy`, which enforces the deadline.
     Descendants {
         guard: i32,
         deputy: Option<i32>,
@@ -41,7 +41,7 @@ pub(crate) enum Freezer {
 }
 
 impl Freezer {
-    /// The cgroup of this process, or one above it, whose name contains `name`, if it can be frozen.
+    /// Returns the outermost cgroup of `pid` whose name contains `name`, if it can be frozen.
     pub(crate) fn cgroup_of(pid: i32, name: &str) -> Option<Self> {
         let groups = String::from_utf8(processes::read(pid, "cgroup").ok()??).ok()?;
         let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
@@ -69,7 +69,7 @@ impl Freezer {
         }
     }
 
-    /// Whether any process may have a direct write in flight. It stops none.
+    /// Returns true if any process may have a direct write in flight. Stops no process.
     pub(crate) fn may_write_directly(&self) -> io::Result<bool> {
         for pid in self.members()? {
             if let Some((task, maps)) = mappings(pid)?
@@ -81,11 +81,11 @@ impl Freezer {
         Ok(false)
     }
 
-    /// The inode numbers of the files that any process has mapped shared. It stops none, so it can miss a
-    /// mapping that is moved meanwhile. A mapping cannot move during a page fault.
+    /// Returns the inode numbers of all shared file mappings. Stops no process, so it can miss a mapping that
+    /// is moved meanwhile. A mapping cannot move during a page fault.
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        // One listing can miss a process whose parent ends meanwhile. A process that is forked meanwhile does
-        // not matter, since its first write to each page faults.
+        // List twice, since one listing can miss a process whose parent exits meanwhile. A process that is
+        // forked meanwhile does not matter, since its first write to each page faults.
         let mut members = match self {
             Self::Cgroup(top) => {
                 let mut threads = cgroup_threads(top)?;
@@ -103,15 +103,14 @@ impl Freezer {
         mapped_by(&members)
     }
 
-    /// Lets everything go on, for a caller who does not know what was stopped.
+    /// Thaws every process, for a caller that does not know which were stopped.
     pub(crate) fn thaw_all(&self) -> io::Result<()> {
         let signalled = if let Self::Cgroup(_) = self { Vec::new() } else { self.members()? };
         drop(Frozen { freezer: self, members: Vec::new(), signalled, writes: None });
         Ok(())
     }
 
-    /// Returns once no process runs. A system call that writes to a file finishes first. `writes` gets the
-    /// writes that the stop cuts short.
+    /// Stops all processes, after any write in progress. `writes` gets the writes that are cut short.
     pub(crate) fn freeze<'a>(
         &'a self,
         until: Instant,
@@ -124,7 +123,7 @@ impl Freezer {
             frozen.wait(until)?;
             return Ok(frozen);
         }
-        // A process may fork until it has stopped.
+        // Repeat until no new process appears, since a process can fork until it has stopped.
         loop {
             let known: HashSet<i32> = frozen.members.iter().copied().collect();
             let new: Vec<i32> = self.members()?.into_iter().filter(|pid| !known.contains(pid)).collect();
@@ -133,13 +132,13 @@ impl Freezer {
             }
             for pid in new {
                 frozen.members.push(pid);
-                // One that the backend has stopped itself must not get SIGCONT.
+                // Skip a process that the backend has stopped itself, so that it gets no SIGCONT.
                 if !is_stopped(pid, Sigstop::NotSent)? {
                     match kill(Pid::from_raw(pid), Signal::SIGSTOP) {
                         Ok(()) | Err(Errno::ESRCH) => frozen.signalled.push(pid),
                         Err(e) => return Err(io::Error::other(format!("SIGSTOP to process {pid}: {e}"))),
                     }
-                    // A traced thread that takes the signal does not stop the other threads.
+                    // Signal each thread too: a traced thread that takes the signal does not stop the others.
                     for thread in threads(pid)? {
                         // SAFETY: the call takes integers alone.
                         unsafe { libc::syscall(libc::SYS_tgkill, pid, thread, libc::SIGSTOP) };
@@ -151,10 +150,10 @@ impl Freezer {
     }
 }
 
-/// The processes go on when it is dropped.
+/// A guard that thaws the processes on drop.
 pub(crate) struct Frozen<'a> {
     freezer: &'a Freezer,
-    /// Empty for a cgroup, which is stopped as a whole.
+    /// The stopped processes. Empty for a cgroup, which is frozen as a whole.
     members: Vec<i32>,
     signalled: Vec<i32>,
     writes: Option<&'a mut ShortWrites>,
@@ -173,7 +172,7 @@ impl Frozen<'_> {
         Err(io::Error::other("a process does not stop; it may be waiting for a disk"))
     }
 
-    /// Whether everything is stopped.
+    /// Returns true if every process is stopped.
     pub(crate) fn holds(&self) -> io::Result<bool> {
         match self.freezer {
             Freezer::Cgroup(dir) => {
@@ -184,9 +183,9 @@ impl Frozen<'_> {
     }
 }
 
-/// The threads in a cgroup and in those below it. A threaded cgroup does not list processes.
+/// Returns the threads in a cgroup and its descendants. A threaded cgroup does not list processes.
 fn cgroup_threads(top: &Path) -> io::Result<Vec<i32>> {
-    // Each cgroup below it adds a link, and there is seldom one.
+    // Skip the walk in the usual case: a link count of 2 means that there is no child cgroup.
     let dirs = if top.metadata()?.nlink() == 2 { vec![top.to_owned()] } else { subtree(top) };
     let mut threads = Vec::new();
     for dir in dirs {
@@ -196,7 +195,7 @@ fn cgroup_threads(top: &Path) -> io::Result<Vec<i32>> {
     Ok(threads)
 }
 
-/// Leaves out the threads whose process an earlier one stands for.
+/// Keeps only the first listed thread of each process.
 fn one_thread_per_process(listed: &[i32]) -> io::Result<Vec<i32>> {
     let mut members = Vec::new();
     let mut seen = HashSet::new();
@@ -211,7 +210,7 @@ fn one_thread_per_process(listed: &[i32]) -> io::Result<Vec<i32>> {
     Ok(members)
 }
 
-/// Read-only mappings count too, since one may become writable without a trace.
+/// Returns the inodes that `members` map shared. Read-only mappings count, as they can become writable.
 fn mapped_by(members: &[i32]) -> io::Result<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for &pid in members {
@@ -223,7 +222,7 @@ fn mapped_by(members: &[i32]) -> io::Result<BTreeSet<u64>> {
 }
 
 impl Drop for Frozen<'_> {
-    /// Either fails only for what has ended.
+    /// Thaws the processes. Errors are ignored, since they only occur for processes that have ended.
     fn drop(&mut self) {
         if let Some(writes) = &mut self.writes {
             let stopped = match self.freezer {
@@ -235,14 +234,14 @@ impl Drop for Frozen<'_> {
         if let Freezer::Cgroup(dir) = self.freezer {
             let _ = write(&dir.join(FREEZE), "0");
         }
-        // Children first, so that their parents do not find them stopped.
+        // Resume children first, so that their parents do not find them stopped.
         for pid in self.signalled.iter().rev() {
             let _ = kill(Pid::from_raw(*pid), Signal::SIGCONT);
         }
     }
 }
 
-/// A living thread's directory in `/proc/PID`, and its mappings. A main thread that has exited shows none.
+/// Returns a live thread's directory in `/proc/PID`, and its mappings. An exited main thread shows none.
 fn mappings(pid: i32) -> io::Result<Option<(String, String)>> {
     let shown_by = |thread: i32| -> io::Result<Option<(String, String)>> {
         let task = format!("task/{thread}");
@@ -264,27 +263,26 @@ fn mappings(pid: i32) -> io::Result<Option<(String, String)>> {
     Ok(None)
 }
 
-/// All threads of the process to which this one belongs.
+/// Returns all threads of the process that `thread` belongs to.
 fn threads(thread: i32) -> io::Result<Vec<i32>> {
     let entries = if_there(fs::read_dir(format!("/proc/{thread}/task")).and_then(Iterator::collect))?;
     let entries: Vec<fs::DirEntry> = entries.unwrap_or_default();
     Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
 }
 
-/// Whether a process has been told to stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sigstop {
     Sent,
     NotSent,
 }
 
-/// Whether all of its threads are stopped or have ended.
+/// Returns true if all threads of `pid` are stopped or have ended.
 fn is_stopped(pid: i32, sigstop: Sigstop) -> io::Result<bool> {
     threads(pid)?.into_iter().try_fold(true, |all, thread| Ok(all && is_at_rest(pid, thread, sigstop)?))
 }
 
-/// A thread in `vfork` cannot stop until its child has begun another program. Once SIGSTOP is sent, it stops
-/// before it does anything.
+/// Returns true if a thread is stopped or dead. A thread in `vfork` counts once SIGSTOP is sent: it cannot
+/// stop until its child execs, but then stops before it does anything.
 fn is_at_rest(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
     let read = |file: &str| processes::read(pid, &format!("task/{thread}/{file}"));
     Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {
@@ -296,7 +294,7 @@ fn is_at_rest(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
     })
 }
 
-/// Reads a line of `/proc/PID/maps`.
+/// Parses a line of `/proc/PID/maps`, and returns the inode number if the mapping is shared.
 fn shared_inode(line: &str) -> Option<u64> {
     let mut fields = line.split_ascii_whitespace();
     fields.nth(1).filter(|rights| rights.ends_with('s'))?;

@@ -1,5 +1,5 @@
-//! Where the cgroups of process backends are. All backends share one parent, so that together they weigh no more than one
-//! thread of the drone or of a guard.
+//! Places the cgroups of process backends. All backends share one parent, so that together they have no more
+//! CPU weight than one thread of the drone or of a guard.
 //!
 //! | cgroups | the parent | why |
 //! | --- | --- | --- |
@@ -17,14 +17,14 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent of all backends. While it uses a controller, a service manager cannot switch that off above it.
+/// The parent cgroup of all backends. A service manager cannot disable a controller while this uses it.
 const SHARED_PARENT: &str = "holdfast-backends";
-/// Where systemd runs the `ExecReload=` of a delegated unit. Beside a threaded cgroup it takes processes only if it is threaded
-/// too, and at each restart systemd removes it if it is empty. With the backends inside, it stays threaded as long as they run,
-/// whichever version of the drone comes next.
+/// The cgroup in which systemd runs a delegated unit's `ExecReload=`. Beside a threaded cgroup it must be
+/// threaded too, but systemd removes it at each restart if it is empty. With the backends inside, it stays
+/// threaded as long as they run, whichever version of the drone comes next.
 const CONTROL: &str = ".control";
 const FREEZER_PARENT: &str = "holdfast-freezer";
-/// A guard that ends removes the parent if it is empty, so creating a cgroup in it is tried this often.
+/// Creating a cgroup is retried, since an exiting guard may remove the empty parent meanwhile.
 const CREATE_ATTEMPTS_MAX: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) enum Controller {
     Memory,
     Cpu,
     Pids,
-    /// That of version 2, which every cgroup has.
+    /// The freezer of cgroup v2, which every cgroup has.
     Freezer,
 }
 
@@ -47,14 +47,14 @@ impl Controller {
     }
 }
 
-/// The files `cgroup` and `mountinfo` of this process.
+/// The contents of `/proc/self/cgroup` and `/proc/self/mountinfo`.
 pub(crate) struct Hierarchies {
     groups: String,
     mounts: String,
 }
 
 impl Hierarchies {
-    /// A file that cannot be read names no hierarchy.
+    /// Reads both files, treating an unreadable file as empty.
     pub(crate) fn read() -> Self {
         let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Self { groups: read("/proc/self/cgroup"), mounts: read("/proc/self/mountinfo") }
@@ -92,7 +92,6 @@ impl Hierarchies {
     }
 }
 
-/// The cgroups of one controller.
 #[derive(Debug)]
 pub(crate) struct Hierarchy {
     pub(crate) controller: Controller,
@@ -103,12 +102,12 @@ pub(crate) struct Hierarchy {
 }
 
 impl Hierarchy {
-    /// The cgroup of this process, and all above it.
+    /// Iterates over this process's cgroup and its ancestors.
     pub(crate) fn own_and_above(&self) -> impl Iterator<Item = &Path> {
         self.own.ancestors().take_while(|dir| dir.starts_with(&self.mount))
     }
 
-    /// The parent of the backends with or without limits.
+    /// Returns the parent cgroup for backends, which depends on whether they have limits.
     pub(crate) fn parent(&self, has_limits: bool) -> PathBuf {
         match (self.is_v2, has_limits) {
             _ if self.controller == Controller::Freezer => self.own.join(FREEZER_PARENT),
@@ -118,19 +117,19 @@ impl Hierarchy {
         }
     }
 
-    /// The parents that backends of this drone may have.
+    /// Returns every parent cgroup that this drone's backends may have.
     pub(crate) fn parents(&self) -> Vec<PathBuf> {
         let mut parents = vec![self.parent(false), self.parent(true)];
         parents.dedup();
         parents
     }
 
-    /// Where a backend's cgroup may be.
+    /// Returns the possible paths of the backend cgroup `group`.
     pub(crate) fn group_dirs(&self, group: &str) -> impl Iterator<Item = PathBuf> {
         self.parents().into_iter().map(move |parent| parent.join(group))
     }
 
-    /// Creates a backend's cgroup in its [parent](Self::parent), and opens the file by which a process with one thread enters it.
+    /// Creates a backend's cgroup in its [parent](Self::parent), and opens the file for entering it.
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
@@ -143,7 +142,7 @@ impl Hierarchy {
         if !(1..CREATE_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&dir).is_ok()) {
             fs::create_dir_all(&dir).map_err(at(&dir))?;
         }
-        // Unlike moving one's own thread, moving a process takes a global lock and an RCU grace period.
+        // Prefer moving a thread: moving a process takes a global lock and an RCU grace period.
         let entrance = if is_freezer && self.own.join("cgroup.type").exists() {
             "cgroup.procs"
         } else if is_freezer {
@@ -173,15 +172,15 @@ impl Hierarchy {
         open(&dir.join(entrance))
     }
 
-    /// Version 2 offers a controller to a cgroup only if all above it pass the controller on.
+    /// Enables the controller for the children of `dir`. Cgroup v2 requires that in every ancestor.
     fn pass_on(&self, dir: &Path, is_threaded: bool) -> io::Result<()> {
         let file = dir.join("cgroup.subtree_control");
         let enabled = fs::read_to_string(&file).map_err(at(&file))?;
         if enabled.split_ascii_whitespace().any(|name| name == self.controller.name()) {
             return Ok(());
         }
-        // For `cpu` and `pids` the kernel would agree, and make all cgroups below unusable that are not threaded. Only the root of
-        // the machine, which has no type, may have both.
+        // Refuse if `dir` has processes. For `cpu` and `pids` the kernel would accept, but make all
+        // non-threaded children unusable. Only the root cgroup, which has no type, is exempt.
         if !is_threaded && dir.join("cgroup.type").exists() && !fs::read(dir.join("cgroup.procs"))?.is_empty()
         {
             let problem = "it has processes: start them, and the drone, in a group below it";
@@ -190,19 +189,18 @@ impl Hierarchy {
         write(&file, &format!("+{}", self.controller.name()))
     }
 
-    /// Whether systemd has marked the cgroup of this process as handed over to it.
+    /// Returns true if systemd has marked this process's cgroup as delegated.
     pub(crate) fn is_delegated(&self) -> bool {
         let Ok(path) = CString::new(self.own.as_os_str().as_bytes()) else { return false };
         [c"user.delegate", c"trusted.delegate"].into_iter().any(|name| {
             let mut value = 0u8;
-            // SAFETY: valid C strings, and one byte to write.
+            // SAFETY: both strings are valid, and `value` is writable for one byte.
             let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), (&raw mut value).cast(), 1) };
             length == 1 && value == b'1'
         })
     }
 }
 
-/// Adds the path to an error.
 fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |e| io::Error::new(e.kind(), format!("{}: {e}", path.display()))
 }
@@ -211,7 +209,6 @@ fn open(file: &Path) -> io::Result<File> {
     File::options().write(true).open(file).map_err(at(file))
 }
 
-/// Writes to a file of a cgroup. An error names the file.
 pub(crate) fn write(file: &Path, text: &str) -> io::Result<()> {
     open(file)?.write_all(text.as_bytes()).map_err(at(file))
 }

@@ -1,6 +1,6 @@
-//! Kills until two looks in a row find nothing: what is being forked during one look is seen by the next.
+//! Kills processes until two scans in a row find none. The second scan catches forks during the first.
 //!
-//! A *look* kills what it finds and says whether anything may be left. One that fails has found nothing out.
+//! A scan (`look`) kills every process found, and returns true if any may be left. A failure proves nothing.
 
 use crate::log::log_line;
 use crate::{container_processes, processes};
@@ -12,14 +12,13 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::Duration;
 use std::{fs, io, thread};
 
-/// Time between the first looks. It grows by a tenth with each, since a look reads all of `/proc`.
+/// The initial pause between scans. It grows by a tenth each time, since a scan reads all of `/proc`.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const EMPTY_LOOKS: u32 = 2;
-/// A failure is logged once so many looks have failed. A process that is just ending makes one fail.
+/// A failure is logged only after this many, since an exiting process can make a scan fail.
 const FAILED_LOOKS_LOGGED: u32 = 20;
 
-/// The looks so far.
 #[derive(Debug, Default)]
 pub struct Hunt {
     empty_looks: u32,
@@ -28,7 +27,7 @@ pub struct Hunt {
 }
 
 impl Hunt {
-    /// Takes notice of a look. Returns the time until the next one, or `None` if nothing is left.
+    /// Records a scan's result. Returns the pause until the next scan, or `None` if no process is left.
     pub fn next(&mut self, look: io::Result<bool>, log: impl FnOnce(&str)) -> Option<Duration> {
         self.empty_looks = if matches!(look, Ok(false)) { self.empty_looks + 1 } else { 0 };
         if let Err(e) = look {
@@ -45,7 +44,7 @@ impl Hunt {
         }
     }
 
-    /// Hunts on this thread until nothing is left.
+    /// Repeats `look` on this thread until no process is left.
     pub(crate) fn run(mut look: impl FnMut() -> io::Result<bool>) {
         let mut hunt = Self::default();
         while let Some(pause) = hunt.next(look(), log_line) {
@@ -54,8 +53,8 @@ impl Hunt {
     }
 }
 
-/// The children of this process that a scan misses. With `hidepid`, `/proc` hides a process that has changed its user or
-/// forbids core dumps, but still lists it among its parent's children if the kernel has `CONFIG_PROC_CHILDREN`.
+/// Returns the children that a scan misses. With `hidepid`, `/proc` hides a process that has changed its user
+/// or forbids core dumps, but still lists it as a child if the kernel has `CONFIG_PROC_CHILDREN`.
 pub fn hidden_children() -> io::Result<Vec<i32>> {
     let mut hidden = Vec::new();
     for thread in fs::read_dir("/proc/self/task")? {
@@ -69,7 +68,7 @@ pub fn hidden_children() -> io::Result<Vec<i32>> {
     Ok(hidden)
 }
 
-/// Reaps this child, or kills it if it still runs. No other thread may reap it meanwhile.
+/// Reaps the child `pid`, or kills it if it still runs. No other thread may reap it meanwhile.
 pub fn end_child(pid: i32) {
     if matches!(processes::reap(Some(pid)), Ok(None)) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
@@ -81,7 +80,7 @@ const THERE: u8 = 0;
 const BEING_REMOVED: u8 = 1;
 const GONE: u8 = 2;
 
-/// What may be left of a container: its processes, and the permit with which it can still be started.
+/// A container's possible leftovers: its processes, and the permit with which it can still be started.
 #[derive(Debug)]
 pub struct Remains {
     id: String,
@@ -90,19 +89,17 @@ pub struct Remains {
 }
 
 impl Remains {
-    /// The remains of a container of which no process was seen yet.
     pub fn new(id: &str, permit: Option<PathBuf>) -> Self {
         let permit = permit.map(|path| (path, Arc::new(AtomicU8::new(THERE))));
         Self { id: id.to_owned(), permit, seen: AtomicBool::new(false) }
     }
 
-    /// Sets whether processes of the container were seen here before.
     pub fn with_seen(self, seen: bool) -> Self {
         Self { seen: AtomicBool::new(seen), ..self }
     }
 
-    /// Kills what it finds, and returns whether anything may be left. Only a scan that begins after the
-    /// permit is gone can return false.
+    /// Kills the container's processes, and returns true if any may be left. Only a scan that begins after
+    /// the permit is gone can return false.
     pub fn look(&self) -> io::Result<bool> {
         let may_start = !self.remove_permit();
         let found = container_processes::kill_all(&self.id)? > 0;
@@ -110,7 +107,7 @@ impl Remains {
         Ok(found || may_start)
     }
 
-    /// Whether its processes were ever seen here. If not, a look that finds none may only be blind to them.
+    /// Returns true if a scan ever found a process. If not, the processes may just be invisible here.
     pub fn were_seen(&self) -> bool {
         self.seen.load(Ordering::Relaxed)
     }

@@ -1,6 +1,6 @@
-//! What a backend sees of the file system: everything but the drone's data directory and mount base, of which it sees its own
-//! directories alone, at their usual places. So it can neither remove the drone's control files, nor connect to a guard, nor
-//! read the files of other keys. The base is hidden only if the drone names it in [`crate::Arm::mount_base`].
+//! Hides the drone's data directory and mount base from a backend, except for the backend's own directories,
+//! which keep their paths. The backend can thus not remove control files, connect to a guard, or read other
+//! keys' files. The base is hidden only if the drone names it in [`crate::Arm::mount_base`].
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
@@ -11,10 +11,9 @@
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
-//! This is done in the backend's own mount namespace, between fork and exec, so every step is a system call
-//! alone. A backend that runs as root loses the rights with which it could undo its mounts, or go round them
-//! through its namespace's init, which has the machine's: see [`capabilities`]. The guard also listens to
-//! nothing in its backend's PID namespace.
+//! This runs in the backend's mount namespace between fork and exec, so it makes only system calls. A root
+//! backend loses the [`capabilities`] with which it could undo the mounts, or bypass them through its init,
+//! which has the host's mounts. The guard also accepts no connection from the backend's PID namespace.
 
 use crate::capabilities;
 use crate::start_error::SetupStage;
@@ -29,24 +28,23 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Of a file system that hides a directory: room for the directories that lead to the backend's own.
+/// The options of the tmpfs that hides a directory. It only has to hold the backend's mount points.
 const HIDING_OPTIONS: &CStr = c"size=64k,nr_inodes=1024,mode=0755";
 const HIDING_FLAGS: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-/// `open_tree(2)`: a copy of the mount at a descriptor; closed on exec.
+/// Flags for `open_tree(2)`: clone the mount at a descriptor, and close on exec.
 const OPEN_TREE_FLAGS: libc::c_uint = 1 | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as libc::c_uint;
-/// `move_mount(2)`: the source is the descriptor itself.
+/// Flag for `move_mount(2)`: the source is the descriptor itself.
 const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 
-/// The mounts to make for one backend.
 #[derive(Debug)]
 pub(super) struct Isolation {
     data_dir: CString,
     work: Shown,
-    /// Absent if it is below the data directory.
+    /// `None` if there is no mount base, or it is below the data directory.
     mount_base: Option<CString>,
     mount: Option<Shown>,
     socket_dir: Option<Shown>,
-    /// The key's files once more, at the path that is the same on every drone.
+    /// A second mount of the key's files, at the path that is the same on every drone.
     files_again: Option<Shown>,
     code: Option<Shown>,
 }
@@ -55,9 +53,9 @@ pub(super) struct Isolation {
 #[derive(Debug)]
 struct Shown {
     hidden: CString,
-    /// The names on the way from `hidden`.
+    /// The path components from `hidden` to the directory.
     names: Vec<CString>,
-    /// Its path and that of each directory above it, the outermost first.
+    /// The mount point and each of its ancestors, outermost first.
     paths: Vec<CString>,
 }
 
@@ -77,21 +75,21 @@ impl Shown {
         Ok(Self { hidden: text(hidden)?, names: names.collect::<io::Result<_>>()?, paths: paths_to(path)? })
     }
 
-    /// Takes a copy of the directory's mount. No link is followed: since the drone checked the path, a backend that has one of
-    /// these directories mounted may have replaced the next by a link to anywhere.
+    /// Clones the directory's mount. Follows no link: since the drone checked the path, another backend may
+    /// have replaced a component by a link to anywhere.
     fn detach(&self) -> io::Result<libc::c_long> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let mut directory = open(self.hidden.as_c_str(), flags, Mode::empty())?;
         for name in &self.names {
             directory = openat(&directory, name.as_c_str(), flags | OFlag::O_NOFOLLOW, Mode::empty())?;
         }
-        // SAFETY: an open descriptor and a valid C string; returns a new descriptor or -1.
+        // SAFETY: the descriptor is open, and the C string is valid.
         check(unsafe {
             libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), c"".as_ptr(), OPEN_TREE_FLAGS)
         })
     }
 
-    /// Puts the copy at the directory's path, once the original is hidden.
+    /// Mounts the clone `tree` at its path, once the original is hidden.
     fn attach(&self, tree: libc::c_long) -> io::Result<()> {
         let mut target = c"";
         for path in &self.paths {
@@ -100,7 +98,7 @@ impl Shown {
                 Err(e) => return Err(e.into()),
             }
         }
-        // SAFETY: an open descriptor and valid C strings.
+        // SAFETY: the descriptor is open, and the C strings are valid.
         check(unsafe {
             let empty = c"".as_ptr();
             let target = target.as_ptr();
@@ -111,9 +109,8 @@ impl Shown {
 }
 
 impl Isolation {
-    /// Hides `data_dir` but for `work`, which is below it, and likewise `base` but for `mount`. `base` must not contain
-    /// `data_dir`. `files` is below `data_dir`, and takes the place of `mount`. `socket_dir` is shown read-only if it is below
-    /// `data_dir`.
+    /// Hides `data_dir` except for `work`, and `base` except for `mount`. `base` must not contain `data_dir`.
+    /// `files` is below `data_dir` and replaces `mount`. A `socket_dir` below `data_dir` is shown read-only.
     pub(super) fn new(
         data_dir: &Path,
         work: &Path,
@@ -135,13 +132,13 @@ impl Isolation {
         })
     }
 
-    /// Also shows `files`, which is below `data_dir`, at `at`.
+    /// Adds a second mount of `files`, which is below `data_dir`, at the path `at`.
     pub(super) fn also_showing(self, data_dir: &Path, files: &Path, at: &Path) -> io::Result<Self> {
         let shown = Shown { paths: vec![text(at)?], ..Shown::new(data_dir, files)? };
         Ok(Self { files_again: Some(shown), ..self })
     }
 
-    /// Also shows `code`, which is below `data_dir`, read-only at `at`.
+    /// Adds a read-only mount of `code`, which is below `data_dir`, at the path `at`.
     pub(super) fn with_code(self, data_dir: &Path, code: &Path, at: &Path) -> io::Result<Self> {
         let shown = Shown { paths: paths_to(at)?, ..Shown::new(data_dir, code)? };
         Ok(Self { code: Some(shown), ..self })
@@ -161,7 +158,7 @@ impl Isolation {
         hide(&self.data_dir)?;
         let base = self.mount_base.as_deref();
         SetupStage::MountBase.mark(base.map(hide).transpose())?;
-        // Any user must be able to pass through the directories that are made.
+        // Clear the umask, so that any user can traverse the new directories.
         let mask = umask(Mode::empty());
         self.work.attach(work)?;
         let others = [
@@ -189,33 +186,33 @@ impl Isolation {
                 None,
             )?;
         }
-        // The drone's working directory may be a hidden one, and a `cwd` of `/proc/self/cwd` would keep it.
+        // Leave the drone's working directory: it may be hidden, and `/proc/self/cwd` would expose it.
         change_dir(c"/")?;
         capabilities::withhold_for_mounts()
     }
 }
 
-/// Gives this process a mount namespace whose changes stay in it.
+/// Moves this process into a new mount namespace whose changes do not propagate to the host.
 pub(super) fn own_mounts() -> io::Result<()> {
-    // SAFETY: a flag alone.
+    // SAFETY: `unshare` takes only flags.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
     mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
 }
 
-/// Shows the processes of this process's own PID namespace in `/proc`.
+/// Mounts a `/proc` for this process's PID namespace.
 pub(super) fn mount_proc() -> io::Result<()> {
     let flags = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     mount(Some(c"proc"), c"/proc", Some(c"proc"), flags, None)
 }
 
-/// Shows a backend without isolation its own processes, where that is possible. Async-signal-safe.
+/// Gives an unisolated backend its own `/proc`, if possible. Async-signal-safe.
 pub(super) fn show_own_processes() {
     let _ = own_mounts().and_then(|()| mount_proc());
 }
 
-/// Shows the command of `holdfast run` its own processes. Its other mounts still propagate.
+/// Gives the command of `holdfast run` its own `/proc`. Its other mounts still propagate.
 pub(super) fn replace_proc() -> io::Result<()> {
-    // SAFETY: a flag alone.
+    // SAFETY: `unshare` takes only flags.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())
         .and_then(|_| mount(None, c"/proc", None, libc::MS_REC | libc::MS_PRIVATE, None))
         .and_then(|()| mount_proc())
@@ -223,7 +220,7 @@ pub(super) fn replace_proc() -> io::Result<()> {
 
 /// Gives this process a host name of its own. Async-signal-safe.
 pub(super) fn set_host_name(name: &str) -> io::Result<()> {
-    // SAFETY: a flag alone, and a valid buffer with its length.
+    // SAFETY: `unshare` takes only flags, and `name` is valid for its length.
     unsafe {
         check(libc::unshare(libc::CLONE_NEWUTS).into())?;
         check(libc::sethostname(name.as_ptr().cast(), name.len()).into()).map(drop)
@@ -232,7 +229,7 @@ pub(super) fn set_host_name(name: &str) -> io::Result<()> {
 
 /// Changes the working directory. Async-signal-safe.
 pub(super) fn change_dir(path: &CStr) -> io::Result<()> {
-    // SAFETY: a valid C string.
+    // SAFETY: `path` is a valid C string.
     check(unsafe { libc::chdir(path.as_ptr()) }.into()).map(drop)
 }
 
@@ -244,7 +241,7 @@ pub(super) fn mount(
     options: Option<&CStr>,
 ) -> io::Result<()> {
     let pointer = |text: Option<&CStr>| text.map_or(std::ptr::null(), CStr::as_ptr);
-    // SAFETY: valid C strings or null.
+    // SAFETY: each pointer is a valid C string or null.
     let rc = unsafe {
         libc::mount(pointer(source), target.as_ptr(), pointer(kind), flags, pointer(options).cast())
     };
@@ -255,19 +252,19 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
     if rc < 0 { Err(Errno::last().into()) } else { Ok(rc) }
 }
 
-/// Whether backends can be kept from the drone's files below `data_dir`: tries it, in a process that ends at once. `shown` is
-/// any directory below it. Nothing is written, since the disk may be full.
+/// Tests in a child process whether `data_dir` can be hidden from backends. `shown` is any directory below
+/// it. Writes nothing, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
     let isolation = Isolation::new(data_dir, shown, None, None, None, None)?;
     try_in_child(move || {
-        // SAFETY: a flag alone.
+        // SAFETY: `unshare` takes only flags.
         check(unsafe { libc::unshare(libc::CLONE_NEWPID) }.into())?;
         isolation.enter()
     })
     .map(drop)
 }
 
-/// The same for [`crate::Arm::host_name`].
+/// Tests in a child process whether [`crate::Arm::host_name`] can be set.
 pub fn probe_host_name() -> io::Result<()> {
     match try_in_child(|| set_host_name("localhost"))?.signal() {
         Some(_) => Err(io::Error::other("a seccomp filter forbids it")),
@@ -275,14 +272,14 @@ pub fn probe_host_name() -> io::Result<()> {
     }
 }
 
-/// `step` must be async-signal-safe.
+/// Runs `step`, which must be async-signal-safe, in a child between fork and exec.
 pub(super) fn try_in_child(
     step: impl FnMut() -> io::Result<()> + Send + Sync + 'static,
 ) -> io::Result<ExitStatus> {
     let mut command = Command::new("/proc/self/exe");
-    // A guard without anything to do.
+    // Exec a guard, which exits at once because its stdin is closed.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());
-    // SAFETY: only async-signal-safe calls between fork and exec.
+    // SAFETY: `step` makes only async-signal-safe calls.
     unsafe { command.pre_exec(step) };
     command.spawn()?.wait()
 }

@@ -1,5 +1,5 @@
-//! How the command of `holdfast run` is contained and started. Unlike a backend it keeps its caller's terminal, process group,
-//! descriptors and ignored signals.
+//! Contains and starts the command of `holdfast run`. Unlike a backend, the command keeps its caller's
+//! terminal, process group, descriptors and ignored signals.
 
 use crate::clock::boot_ms;
 use crate::deadline::SharedDeadline;
@@ -18,14 +18,14 @@ use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Exit codes of a command that cannot be executed, or was not found, as shells have them.
+/// The shell's exit codes for a command that cannot be executed, or was not found.
 pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
 pub(crate) const EXIT_NOT_FOUND: i32 = 127;
 
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Method {
-    /// Requested only if `holdfast run` is the first process of a PID namespace, which ends with it.
+    /// Rely on `holdfast run` being the init of a PID namespace, which ends with it.
     Init,
     /// A cgroup, which a watchdog kills.
     Cgroup,
@@ -33,35 +33,32 @@ pub enum Method {
     PidNamespace,
     /// The guard traces every process, and the kernel kills them when it dies.
     Ptrace,
-    /// A new PID namespace within a new user namespace.
     UserNamespace,
 }
 
-/// The command of `holdfast run`, as its guard gets it in [`Arm::job`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
     /// Program and arguments, which need not be UTF-8. [`Arm::command`] only names the program for messages.
     pub command: Vec<OsString>,
-    /// The first of these that works is used.
+    /// The containment methods to try, in order.
     pub methods: Vec<Method>,
     /// How long other processes may run after the main one has exited, in milliseconds.
     pub grace_ms: u64,
     /// Descriptors that the guard has inherited, for the command's standard input and output.
     pub streams: [RawFd; 2],
-    /// A process in the caller's process group that blocks all signals. The command gets those that it missed from there.
+    /// A process in the caller's group that blocks all signals. The command gets its pending signals.
     pub witness: Option<i32>,
 }
 
 impl Job {
-    /// Contains later children of this process, which must have one thread. No method means that none works.
+    /// Contains later children, and returns the method, if any works. The process must have one thread.
     pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
         prctl::set_child_subreaper(true)?;
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // After a successful `unshare` there is no way back, so a failure to start init is final. The
-            // command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at
-            // once.
+            // `unshare` cannot be undone, so a failure to start init is final. The command gets the guard's
+            // PID, so that `/tmp/file.$$` differs between concurrent commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -86,8 +83,8 @@ impl Job {
         Ok((tree(problems.join("; "), deadline), None))
     }
 
-    /// Forks the command. It does not wait for the exec, which a traced child may not reach without the guard's help: a child
-    /// that fails says why on standard error, and exits.
+    /// Forks the command without waiting for the exec, which a traced child may not reach without the guard's
+    /// help. A child that fails prints the cause on standard error and exits.
     pub(crate) fn start(
         &self,
         arm: &Arm,
@@ -95,7 +92,7 @@ impl Job {
         method: Option<Method>,
         start_before: i64,
     ) -> io::Result<Pid> {
-        // SAFETY: `holdfast run` has left them open for this, and a guard starts one command.
+        // SAFETY: `holdfast run` left these descriptors open for the guard, which takes them only once.
         let streams = self.streams.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) });
         let entrance = match (container, method, arm.containment) {
             (Container::Tree { problem, .. }, None, Containment::Required) => {
@@ -105,7 +102,7 @@ impl Job {
             _ => None,
         };
         let (mut wait, mut go) = io::pipe()?;
-        // SAFETY: a guard has one thread, so the child may do everything the parent may.
+        // SAFETY: the guard has one thread, so the child is not limited to async-signal-safe calls.
         let ForkResult::Parent { child } = unsafe { fork() }? else {
             holdfast_logging::forked();
             drop(go);
@@ -124,7 +121,7 @@ impl Job {
             let _ = writeln!(io::stderr(), "holdfast: not started: {problem}");
             exit_now(code)
         };
-        // The command stays in the caller's process group, whose signals must not reach the guard.
+        // Leave the caller's process group, so that its signals reach the command but not the guard.
         setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
         if method == Some(Method::Ptrace) {
             tracer::seize(child)?;
@@ -133,10 +130,10 @@ impl Job {
         Ok(child)
     }
 
-    /// The child's steps before its exec. All signals are blocked until the last one.
+    /// Prepares the child for its exec. All signals stay blocked until the last step.
     fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
         entrance.map_or(Ok(()), command_cgroup::enter)?;
-        // One that this process has received as well is still pending, so it is delivered once.
+        // Replay missed signals. One that is also pending here is still delivered only once.
         let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
         for signal in &missed.unwrap_or_else(SigSet::empty) {
             kill(Pid::this(), signal)?;
@@ -168,7 +165,7 @@ fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_be
 /// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.
 fn watch_own_namespace(deadline: &SharedDeadline) -> io::Result<Pid> {
     watchdog::start(watchdog::DISGUISED_NAME, deadline, || {
-        // It fails only if nothing is left.
+        // This fails only if no process is left.
         let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
     })
 }

@@ -1,5 +1,5 @@
-//! What a process goes through between fork and exec to become a part of the backend. The backend's main
-//! process and each [command](crate::commands) take the same steps.
+//! The steps between fork and exec that make a process part of the backend. The backend's main process and
+//! each [command](crate::commands) take the same steps.
 
 use crate::clock::boot_ms;
 use crate::isolation::{Isolation, change_dir, set_host_name, show_own_processes};
@@ -21,13 +21,13 @@ use std::path::Path;
 
 pub(crate) struct Launch {
     groups: Option<BackendGroups>,
-    /// Absent in a namespace, where the parent is invisible and init is bound to the guard instead.
+    /// The guard's PID. `None` in a PID namespace, where the guard is invisible and init dies with it.
     parent: Option<Pid>,
-    /// Takes the place of `isolation` and `host_name`.
+    /// If set, replaces `isolation` and `host_name`.
     sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,
-    /// The backend's own directory is entered before the user changes, and the rest of the way after.
+    /// The part of the working directory to enter before changing the user. `rest_of_cwd` follows after.
     own_dir: Option<CString>,
     rest_of_cwd: Option<CString>,
     pub user: Option<Credentials>,
@@ -69,7 +69,7 @@ impl Launch {
         let groups = arm.limits.as_ref().map(|limits| limits.make_groups(arm.files.is_some())).transpose()?;
         let isolation = isolation(arm)?;
         let work = arm.work();
-        // Isolation leaves the guard's working directory, at which a relative path starts.
+        // Make the path absolute, since isolation leaves the guard's working directory.
         let cwd = std::path::absolute(&arm.cwd).unwrap_or_default();
         let mut own_dirs = work.iter().chain(&arm.files).chain(&arm.files_at).chain(&arm.code);
         let own = own_dirs.find_map(|own| Some((own.as_path(), cwd.strip_prefix(own).ok()?)));
@@ -95,7 +95,7 @@ impl Launch {
         })
     }
 
-    /// The variables that the backend has unless [`Arm::env`] sets them.
+    /// Returns the backend's default variables, which [`Arm::env`] overrides.
     pub fn default_env(&self) -> impl Iterator<Item = (String, String)> {
         self.sandbox.iter().flat_map(|sandbox| sandbox.account.env())
     }
@@ -115,7 +115,7 @@ impl Launch {
         capabilities::withhold_for_network()
     }
 
-    /// Fails with `ETIME` if `start_before` has passed by its end. Async-signal-safe.
+    /// Makes this process part of the backend. Fails with `ETIME` if it is too late. Async-signal-safe.
     pub fn enter(&self, start_before: i64) -> io::Result<()> {
         if let Some(groups) = &self.groups {
             SetupStage::ControlGroup.mark(groups.enter())?;
@@ -123,13 +123,13 @@ impl Launch {
         setsid()?;
         die_with(self.parent)?;
         SetupStage::Isolation.mark(self.enter_namespaces())?;
-        // Where the data directory is not hidden, another user cannot pass through it.
+        // Enter this before changing the user, who may not be able to traverse the data directory.
         if let Some(own) = &self.own_dir {
             SetupStage::WorkingDirectory.mark(change_dir(own))?;
         }
         if let Some(user) = &self.user {
             SetupStage::User.mark(user.enter())?;
-            // The kernel has forgotten it.
+            // Changing the user has cleared the parent-death signal.
             die_with(self.parent)?;
         }
         if self.is_user_forced {
@@ -139,15 +139,14 @@ impl Launch {
             SetupStage::WorkingDirectory.mark(change_dir(rest))?;
         }
         for number in 1..=libc::SIGRTMAX() {
-            // SAFETY: it sets no handler.
+            // SAFETY: `SIG_DFL` installs no handler.
             unsafe { libc::signal(number, libc::SIG_DFL) };
         }
         sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
         if let Some(open_files) = self.open_files {
-            // A failed setrlimit is not fatal.
             let _ = open_files.apply();
         }
-        // The machine may have slept since the guard has checked it.
+        // Recheck the deadline: the machine may have slept since the guard checked it.
         check_deadline(start_before)
     }
 }
@@ -157,7 +156,7 @@ pub(crate) fn check_deadline(start_before: i64) -> io::Result<()> {
     if boot_ms() >= start_before { Err(Errno::ETIME.into()) } else { Ok(()) }
 }
 
-/// Has the kernel kill this process when its parent dies. Fails if that has happened. Async-signal-safe.
+/// Arranges for SIGKILL when the parent dies, and fails if it already has. Async-signal-safe.
 fn die_with(parent: Option<Pid>) -> io::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     match parent {

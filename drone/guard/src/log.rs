@@ -1,14 +1,11 @@
-//! The guard's log.
-
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Most that one process of a guard logs in its life, in bytes.
 const LOG_BYTES_MAX: usize = 256 * 1024;
 
 /// Logs a line to standard error, up to [`LOG_BYTES_MAX`] per process. Never waits for the disk.
 pub fn log_line(text: &str) {
     static LOGGED_BYTES: AtomicUsize = AtomicUsize::new(0);
-    // Escaped here already, so that the limit counts the bytes that are written.
+    // Escape the text here, so that the limit counts the bytes that are written.
     let line = format!("guard {}: {}", std::process::id(), holdfast_logging::clean(text));
     let before = LOGGED_BYTES.fetch_add(line.len(), Ordering::Relaxed);
     match before {

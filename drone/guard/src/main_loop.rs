@@ -1,4 +1,4 @@
-//! The guard process itself.
+//! The guard's entry point, and its main loop for a process backend.
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
@@ -32,15 +32,13 @@ use std::sync::Arc;
 
 /// How often a kill is repeated, since a process tree may grow while it is walked.
 const KILL_REPEAT_MS: i32 = 20;
-/// Most children and tracees that are handled before the deadline is checked again.
+/// The most children and tracees to reap before the deadline is checked again.
 const REAPS_MAX: usize = 64;
-/// Exit code of a guard that could not do its work at all.
 const EXIT_BROKEN: u8 = 70;
 
-/// The first descriptor after the standard ones.
 const FIRST_OTHER: RawFd = 3;
 
-/// Runs a guard to its end: see the module above.
+/// Runs a guard until its backend has ended. See the crate's documentation.
 pub fn main(streams: Streams) -> ExitCode {
     match run(streams) {
         Ok(()) => ExitCode::SUCCESS,
@@ -53,14 +51,14 @@ pub fn main(streams: Streams) -> ExitCode {
 
 fn run(streams: Streams) -> io::Result<()> {
     if streams == Streams::Logged {
-        // Nothing of the drone's parent's may be held open from here on, least of all other backends' pipes.
-        // SAFETY: no Rust object owns a descriptor from there on yet.
+        // SAFETY: no Rust object owns these descriptors yet. They are closed so that the guard holds nothing
+        // that it has inherited, such as other backends' pipes.
         unsafe { libc::syscall(libc::SYS_close_range, FIRST_OTHER, u32::MAX, 0u32) };
     }
     let _ = prctl::set_name(c"holdfast-guard");
-    // The guard outlives Ctrl-C, hang-ups and a drone's stop; its children unblock all signals again.
+    // Block all signals, to survive Ctrl-C, hang-ups and a drone's stop. Children unblock them again.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)?;
-    // It may fork, so it is decided before there is a namespace for children.
+    // Cache this result now: the check may fork, which must happen before the PID namespace exists.
     precedence::is_allowed();
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
@@ -76,7 +74,7 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
-    // First, so that a later drone that finds this guard finds the namespaces too.
+    // Hold the namespaces before listening, so that a later drone that finds this guard finds them too.
     let _port = network::hold(&arm).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
         report(&Report::Gone);
@@ -110,7 +108,7 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
-    // A mere tree would not die with this process, and its watchdog would lose track of it.
+    // Killing the guard would orphan an uncontained tree, so in that case the alarm only resumes it.
     let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
     let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
@@ -138,27 +136,25 @@ fn run(streams: Streams) -> io::Result<()> {
 
 struct Guard {
     arm: Arm,
-    /// Only the guard of `holdfast run` has one.
     job: Option<Job>,
-    /// What contains the job.
+    /// The job's containment method.
     method: Option<Method>,
-    /// When to kill what the job's main process has left behind.
+    /// When to kill the processes that outlive the job's main process.
     grace_until: Option<i64>,
     /// [`REAPS_MAX`] was reached, so the next wait must not block.
     has_more_to_reap: bool,
     timeline: Timeline,
-    /// The timeline's hard deadline, for the one who holds it should this process be stopped or blocked.
+    /// The hard deadline, shared with the init or watchdog in case this process is stopped or blocked.
     deadline: SharedDeadline,
     /// Kills this process, and with it the backend, if it has not begun to kill soon after the deadline.
     alarm: Alarm,
     container: Container,
     /// The main process, until it is reaped.
     backend: Option<Pid>,
-    /// Absent until the main process is started.
     launch: Option<Arc<Launch>>,
     commands: Option<Commands>,
     killing: bool,
-    /// The last look for what is left failed, so that it has to be repeated.
+    /// True if the last scan for remaining processes failed and must be retried.
     looks_fail: bool,
 }
 
@@ -170,7 +166,7 @@ impl Guard {
         timer: &BootTimer,
         stops: Option<StopSocket>,
     ) -> io::Result<()> {
-        // What the drone has said in the meantime counts before the start.
+        // Apply any updates that have arrived, since they may forbid the start.
         self.take_updates(input)?;
         let (started, mut output) = match self.arm.log.is_some().then(Output::new).transpose() {
             Ok(made) => {
@@ -179,11 +175,11 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        // A guard within a user namespace may not leave. It then gets no thread that writes its log.
+        // A guard in a user namespace cannot leave the PID namespace, and so gets no logging thread.
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
-        // Everything is forked, so the backend does not inherit this.
+        // Raise the priority only after the fork, so that the backend does not inherit it.
         let advance =
             if self.job.is_some() { precedence::outweigh_command } else { precedence::wake_promptly };
         [Pid::this()].into_iter().chain(self.container.deputy()).for_each(advance);
@@ -207,7 +203,7 @@ impl Guard {
             }
         }
         loop {
-            // The clock first: renewals that came during a pause of this process count.
+            // Read the clock before the updates, so that renewals that arrived during a pause count.
             let now = boot_ms();
             self.take_updates(input)?;
             match self.timeline.due(now) {
@@ -221,7 +217,7 @@ impl Guard {
                     }
                 }
                 TimelineStep::Kill => {
-                    // What outlived the main process of a soft end, too.
+                    // Kill even if the main process is gone, since others may outlive it in a soft end.
                     let was_killing = self.killing;
                     self.kill();
                     if !was_killing {
@@ -272,7 +268,7 @@ impl Guard {
         }
     }
 
-    /// Starts the backend, unless its time has passed.
+    /// Starts the backend, unless its deadline has passed.
     fn start(&mut self, output: Option<io::PipeWriter>) -> Result<Pid, NotStarted> {
         let late =
             || NotStarted { late: true, problem: "its deadline has passed or its end was asked for".into() };
@@ -303,12 +299,12 @@ impl Guard {
             command.pre_exec(move || {
                 entered.enter(start_before)?;
                 start_error::warn_of_mistake(&arm);
-                // Reading the program may have taken long.
+                // Recheck the deadline, since reading the program may have been slow.
                 check_deadline(start_before)
             });
         }
-        // Blocks until the exec is done, which a file system that hangs may delay forever. Meanwhile the deadline is
-        // held by the namespace's init or the watchdog; their kill ends this wait too.
+        // `spawn` blocks until the exec, which a hung file system may delay forever. Meanwhile init or the
+        // watchdog enforces the deadline, and their kill also ends this wait.
         let child = command.spawn().map_err(|e| match e.raw_os_error() {
             Some(libc::ETIME) => late(),
             _ => {
@@ -316,7 +312,7 @@ impl Guard {
                 NotStarted { late: false, problem }
             }
         })?;
-        // `child` is reaped by number, with everything else; dropping it does nothing.
+        // Dropping `child` is harmless: the main loop reaps it by PID.
         i32::try_from(child.id()).map(Pid::from_raw).map_err(|e| NotStarted::from_io(io::Error::other(e)))
     }
 
@@ -335,7 +331,7 @@ impl Guard {
         command.args(arguments).env_clear().stdin(Stdio::null()).stdout(Stdio::null());
         if let Some(output) = output {
             if self.arm.user.is_some() {
-                // Otherwise it could not open `/dev/stdout`.
+                // Let the backend's user reopen the pipe as `/dev/stdout`.
                 fchmod(&output, Mode::S_IRUSR | Mode::S_IWUSR | Mode::S_IWGRP | Mode::S_IWOTH)?;
             }
             let (stdout, stderr) = both(output)?;
@@ -349,8 +345,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace_until = None;
-        // This process is still needed to say how the backend has ended. A tracer has no watchdog, and one pass over a growing
-        // tree may miss a process, so its alarm stays.
+        // Clear the alarm, so that the guard survives to report the outcome. A tracer keeps it: it has no
+        // watchdog, and one pass over a growing tree may miss a process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -359,7 +355,7 @@ impl Guard {
         }
     }
 
-    /// Reaps what has ended; true when nothing is left.
+    /// Reaps exited children. Returns true once no child is left.
     fn reap(&mut self) -> bool {
         self.has_more_to_reap = false;
         for _ in 0..REAPS_MAX {
@@ -378,7 +374,7 @@ impl Guard {
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
                 self.backend = None;
-                // Init or the watchdog may have been faster at the deadline.
+                // Report the kill even if init or the watchdog got there first.
                 let at_deadline = boot_ms() >= self.timeline.hard_at();
                 if signal == Some(Signal::SIGKILL as i32) && !self.killing && at_deadline {
                     report(&Report::Killing);
@@ -391,7 +387,7 @@ impl Guard {
                     report(&Report::OutOfMemory { limit_bytes });
                 }
                 report(&Report::Exited { code, signal });
-                // Its descendants do not outlive it, except in a soft end, when all get the grace period.
+                // Kill the remaining processes, except in a soft end, when all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
                         Some(job) if !self.killing => {
@@ -401,7 +397,7 @@ impl Guard {
                     }
                 }
             } else if is_init && !self.killing && self.backend.is_some() {
-                // The init was killed: the kernel kills the rest.
+                // Init was killed, so the kernel kills the rest of the namespace.
                 log_line("the namespace's init has ended");
                 self.killing = true;
             } else if !self.killing
@@ -415,7 +411,6 @@ impl Guard {
         false
     }
 
-    /// Waits for the drone, a child's end, output or the timer.
     fn wait(
         &self,
         input: &Input,
@@ -435,7 +430,7 @@ impl Guard {
             [signals.as_raw_fd(), input.poll_fd(), output_fd, commands_fd].map(|fd| (fd, libc::POLLIN)),
             timeout_ms,
         )?;
-        // Several ends share one signal: its count says nothing, and reap() looks at all children.
+        // Drain the signals. SIGCHLDs coalesce, so `reap` checks all children anyway.
         while signals.read_signal()?.is_some() {}
         if let Some(output) = output.as_mut() {
             output.take();
@@ -449,7 +444,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // After the kill the key is not needed. An alarm in the past would only prevent the last report.
+        // Stop renewing once the kill is due: an alarm in the past would prevent the last report.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

@@ -14,16 +14,16 @@ use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// The way to a network namespace that another process has open.
+/// A path to a network namespace that another process has open.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamespacePath {
     path: PathBuf,
-    /// Tells the namespace from whatever has its descriptor's number later.
+    /// The namespace's inode, to detect reuse of the descriptor number.
     inode: libc::ino_t,
 }
 
 impl NamespacePath {
-    /// The descriptor must stay open until the guard's first report.
+    /// Refers to `namespace`, which must stay open until the guard's first report.
     pub fn of(namespace: impl AsFd) -> io::Result<Self> {
         let path = format!("/proc/{}/fd/{}", std::process::id(), namespace.as_fd().as_raw_fd());
         Ok(Self { path: path.into(), inode: fstat(namespace)?.st_ino })
@@ -37,17 +37,17 @@ impl NamespacePath {
     }
 }
 
-/// The values are the guard's descriptors. Drones of other versions rely on them.
+/// The namespaces that a guard holds, by descriptor number. Drones of other versions rely on the numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeldNamespace {
-    /// [`Arm::router`].
+    /// The namespace of [`Arm::router`].
     Router = 60,
-    /// [`Arm::network`].
+    /// The namespace of [`Arm::network`].
     Backend = 61,
 }
 
 impl HeldNamespace {
-    /// Returns `None` if the guard has no such namespace, or has ended. The guard may be stopped.
+    /// Opens the namespace, even of a stopped guard. Returns `None` if the guard lacks it or has ended.
     pub fn open(self, guard_pid: i32) -> io::Result<Option<File>> {
         open_network(format!("/proc/{guard_pid}/fd/{}", self as RawFd).as_ref())
     }
@@ -60,7 +60,7 @@ fn open_network(link: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Binds without listening. Closed connections do not prevent that, but no other socket can bind afterwards.
+/// Reserves `address` by binding without listening, even if closed connections still use it.
 fn reserve(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_address(true)?;
@@ -69,8 +69,8 @@ fn reserve(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Keeps the namespaces open for the life of this process, and returns the socket that reserves the port. No
-/// program that it executes inherits any of them.
+/// Keeps the namespaces open for the life of this process, and returns the socket that reserves the port. All
+/// these descriptors are closed on exec.
 pub(crate) fn hold(arm: &Arm) -> io::Result<Option<Socket>> {
     for (held, path) in [(HeldNamespace::Router, &arm.router), (HeldNamespace::Backend, &arm.network)] {
         let number = held as RawFd;

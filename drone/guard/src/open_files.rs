@@ -1,48 +1,43 @@
-//! The limit of open files (`RLIMIT_NOFILE`): the drone needs a few for each backend, so it takes all it may have; its
-//! backends get what the drone was started with, since programs with `select` break on high numbers.
+//! The limit of open files (`RLIMIT_NOFILE`). The drone raises its own, since it needs a few descriptors per
+//! backend. Backends get the original limit, since programs that use `select` break on high numbers.
 
 use serde::{Deserialize, Serialize};
 use std::io;
 
-/// Backends that a drone is made for.
+/// The number of backends that a drone is designed for.
 pub const BACKENDS_MAX: u64 = 20_000;
-/// Descriptors of the drone for one backend: its guard's pipes and handles on three processes, and one that comes and goes
-/// while its first answer is asked for; also its `HOLDFAST_SOCKET`, with its own connections.
-/// The last is the network namespace of an isolated process.
+/// The drone's descriptors per backend: the guard's pipes, three pidfds and a readiness probe;
+/// `HOLDFAST_SOCKET` and its connections; and the network namespace of an isolated process.
 const FILES_PER_BACKEND: u64 = 8 + 1 + SOCKET_CONNECTIONS_OWN as u64 + 1;
-/// Connections to its socket that every backend can have.
+/// The connections to `HOLDFAST_SOCKET` that every backend is guaranteed.
 pub const SOCKET_CONNECTIONS_OWN: usize = 3;
-/// Further ones, of all backends together. They are part of the reserve.
+/// Further socket connections, shared by all backends. They count towards `FILES_RESERVED`.
 pub const SOCKET_CONNECTIONS_SHARED: usize = 256;
-/// Descriptors of the drone beside those.
+/// The drone's descriptors that do not belong to one backend.
 const FILES_RESERVED: u64 = 1_024;
-/// What a drone with [`BACKENDS_MAX`] backends needs.
+/// The limit that a drone with [`BACKENDS_MAX`] backends needs.
 pub const WANTED: u64 = BACKENDS_MAX * FILES_PER_BACKEND + FILES_RESERVED;
 
-/// A limit of open files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFiles {
-    /// The limit in force.
     pub soft: u64,
-    /// How far a process may raise it.
     pub hard: u64,
 }
 
 impl OpenFiles {
-    /// This process's limit.
     pub fn current() -> io::Result<Self> {
         let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: `limit` is a valid struct to write to.
+        // SAFETY: `limit` is valid for writes.
         match unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } {
             0 => Ok(Self { soft: limit.rlim_cur, hard: limit.rlim_max }),
             _ => Err(io::Error::last_os_error()),
         }
     }
 
-    /// Makes it this process's limit. Async-signal-safe.
+    /// Sets this process's limit. Async-signal-safe.
     pub fn apply(self) -> io::Result<()> {
         let limit = libc::rlimit { rlim_cur: self.soft, rlim_max: self.hard };
-        // SAFETY: `limit` is a valid struct to read.
+        // SAFETY: `limit` is valid for reads.
         match unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
@@ -63,7 +58,7 @@ impl OpenFiles {
         Ok((before, after))
     }
 
-    /// Backends that this limit is enough for.
+    /// Returns how many backends this limit allows.
     pub fn backends(self) -> u64 {
         self.soft.saturating_sub(FILES_RESERVED) / FILES_PER_BACKEND
     }

@@ -4,9 +4,9 @@
 //!   backend ──pipe──▶ guard's loop ──bounded buffer──▶ writer thread ──▶ output.log ──full──▶ output.log.1
 //! ```
 //!
-//! The loop never touches the disk and never waits for the thread. While the buffer is full, output stays in
-//! the pipe, so that a burst is kept whole. After `STALL_TIMEOUT` the disk counts as stuck: the oldest
-//! output is dropped, and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
+//! The loop never touches the disk or waits for the thread. A full buffer applies backpressure to the pipe,
+//! so a burst is kept whole. After `STALL_TIMEOUT` the disk counts as stuck: the oldest output is dropped,
+//! and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::{self, File, OpenOptions};
@@ -18,32 +18,29 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Largest file of a backend's output, in bytes. There are two: the current one and the one before.
+/// The size limit of each of a backend's two log files, the current and the rotated one.
 pub const FILE_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// What is left of a running backend's output, in bytes, when that of all backends together is too much.
+/// The size to which a running backend's output is cut when all backends' output is too large.
 pub const KEPT_BYTES: u64 = 64 * 1024;
-/// Begins the first line of the output if the backend's command looks wrong.
+/// The prefix of the warning that starts the output if the backend's command looks wrong.
 pub const WARNING_PREFIX: &str = "holdfast: warning: ";
-/// Output that waits for the disk, in bytes.
+/// The limit on buffered output that waits for the disk.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
-/// How long a full buffer may hold up the backend.
+/// How long a full buffer may block the backend.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the loop checks a full buffer for room, in milliseconds.
+/// How often the loop checks a full buffer for room.
 pub(super) const BACKED_UP_POLL_MS: i32 = 2;
-/// Bytes read from the pipe at once.
 const CHUNK_BYTES: usize = 16 * 1024;
-/// Bytes read from the pipe between two looks at the clock.
+/// The most bytes to read from the pipe before the deadline is checked again.
 const READ_BYTES_MAX: usize = 256 * 1024;
-/// How long the end of a backend waits for its last output to be written.
+/// How long an exiting guard waits for the last output to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
-/// Stack of the writer thread, in bytes.
 const STACK_BYTES: usize = 128 * 1024;
 
-/// The reading end of a backend's output.
 #[derive(Debug)]
 pub(super) struct Output {
     pipe: io::PipeReader,
-    /// All writers have gone.
+    /// True once the pipe has reached EOF.
     ended: bool,
     shared: Arc<OutputQueue>,
 }
@@ -57,13 +54,13 @@ struct OutputQueue {
 #[derive(Debug, Default)]
 struct Buffer {
     bytes: Vec<u8>,
-    /// Bytes that had no room since the writer was here last.
+    /// The bytes dropped since the writer last emptied the buffer.
     dropped: u64,
-    /// Since when there has been no room for another chunk.
+    /// When the buffer ran out of room for another chunk.
     full_since: Option<Instant>,
-    /// The writer is at work on what it has taken.
+    /// True while the writer thread is writing a batch.
     is_writing: bool,
-    /// There is no writer: everything is dropped.
+    /// True if the writer thread could not be started, so that all output is dropped.
     has_no_writer: bool,
 }
 
@@ -74,7 +71,7 @@ impl OutputQueue {
 }
 
 impl Buffer {
-    /// Adds output; the oldest makes room.
+    /// Appends output, dropping the oldest bytes if the buffer is full.
     fn push(&mut self, bytes: &[u8]) {
         if self.has_no_writer {
             return;
@@ -92,16 +89,16 @@ impl Buffer {
 }
 
 impl Output {
-    /// A pipe, and its writing end, for the backend.
+    /// Creates the pipe, and returns its writing end for the backend.
     pub(super) fn new() -> io::Result<(Self, io::PipeWriter)> {
         let (pipe, writer) = io::pipe()?;
-        // Only this end: a backend expects its own to block.
+        // Only the reading end is non-blocking, since a backend expects its writes to block.
         fcntl(&pipe, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         Ok((Self { pipe, ended: false, shared: Arc::default() }, writer))
     }
 
-    /// Starts the thread that writes to `log`. This process must have forked all that it has to fork before, and must
-    /// not have a PID namespace waiting for its children, with which there are no threads.
+    /// Starts the thread that writes to `log`. Call this after all forks, and after leaving the PID namespace
+    /// for children, which prevents new threads.
     pub(super) fn write_to(&self, log: &Path) {
         let shared = Arc::clone(&self.shared);
         let log = Log::new(log.to_owned());
@@ -112,24 +109,24 @@ impl Output {
         }
     }
 
-    /// Says why the backend was not started, in place of a warning that would only repeat it.
+    /// Logs why the backend was not started, discarding a warning that would only repeat it.
     pub(super) fn note_failed_start(&mut self, problem: &str) {
         let _ = self.pipe.read(&mut [0; CHUNK_BYTES]);
         self.shared.lock().push(format!("holdfast: not started: {problem}\n").as_bytes());
         self.shared.changed.notify_all();
     }
 
-    /// What to poll for reading; negative, which poll(2) leaves out, once all writers have gone.
+    /// Returns the descriptor to poll, or -1 (which poll(2) ignores) after EOF.
     pub(super) fn poll_fd(&self) -> RawFd {
         if self.ended { -1 } else { self.pipe.as_raw_fd() }
     }
 
-    /// Whether output is left in the pipe until the writer has caught up.
+    /// Returns true while backpressure applies: the pipe is not read until the writer catches up.
     pub(super) fn is_backed_up(&self) -> bool {
         self.shared.lock().full_since.is_some_and(|since| since.elapsed() < STALL_TIMEOUT)
     }
 
-    /// Takes what is there, up to a bound, without waiting.
+    /// Moves a bounded amount of output from the pipe to the buffer, without blocking.
     pub(super) fn take(&mut self) {
         let mut taken = 0;
         let mut chunk = [0u8; CHUNK_BYTES];
@@ -151,11 +148,11 @@ impl Output {
         }
     }
 
-    /// Takes what is left, once nothing of the backend is, and waits for it to be written, but not for long.
+    /// Drains the pipe after the backend has ended, and waits up to `FLUSH_MAX` for the writer.
     pub(super) fn finish(mut self) {
         let until = Instant::now() + FLUSH_MAX;
         self.flush(until);
-        // Something outside of the backend may hold the pipe, and even write to it.
+        // Don't wait for EOF: a process outside the backend may hold the pipe, and even write to it.
         self.take();
         self.flush(until);
     }
@@ -169,7 +166,7 @@ impl Output {
     }
 }
 
-/// The writer thread: writes for as long as the process lives.
+/// The writer thread's loop.
 fn write_all(shared: &OutputQueue, mut log: Log) {
     loop {
         let mut buffer = shared.lock();
@@ -187,16 +184,15 @@ fn write_all(shared: &OutputQueue, mut log: Log) {
     }
 }
 
-/// The files.
 #[derive(Debug)]
 struct Log {
     path: PathBuf,
     file: Option<File>,
-    /// Bytes of output that were not written since the last that were.
+    /// The bytes of output lost since the last successful write.
     lost: u64,
 }
 
-/// Where the file before the current one is.
+/// Returns the path of the rotated log file.
 pub fn older(log: &Path) -> PathBuf {
     log.with_extension("log.1")
 }
@@ -212,7 +208,7 @@ impl Log {
         let result = self.try_append(bytes, &mut written);
         if result.is_err() {
             self.lost += (bytes.len() - written) as u64;
-            // It may have been removed, or be on a file system that is back.
+            // Reopen the file next time: it may have been removed, or its file system may recover.
             self.file = None;
         }
     }
@@ -232,13 +228,13 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the first part of this, as much as the current file takes, at the end of a line if possible.
+    /// Writes as much of `bytes` as fits, and rotates a full file, at a line break if possible.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut file = match self.file.take() {
             Some(file) => file,
             None => open(OpenOptions::new().create(true).append(true), &self.path)?,
         };
-        // The drone may have cut it meanwhile.
+        // Check the size each time, since the drone may have truncated the file.
         let room = FILE_BYTES_MAX.saturating_sub(file.metadata()?.len());
         let room = usize::try_from(room).unwrap_or(usize::MAX);
         let mut part = bytes.get(..room.min(bytes.len())).unwrap_or_default();
@@ -255,7 +251,7 @@ impl Log {
         Ok(part.len())
     }
 
-    /// Begins a new file. The path leads to a file at all times, so that a reader can follow.
+    /// Rotates the log. The path exists at all times, so that a reader can follow it.
     fn rotate(&self, full: File) -> io::Result<File> {
         let older = older(&self.path);
         let new = self.path.with_extension("log.new");
@@ -266,14 +262,14 @@ impl Log {
             }
             let file = open(OpenOptions::new().create(true).append(true).truncate(false), &new)?;
             if fs::hard_link(&self.path, &older).is_err() {
-                // A file system without links: the path is missing for a moment.
+                // Without hard links, rename instead. The path is then missing for a moment.
                 fs::rename(&self.path, &older)?;
             }
             fs::rename(&new, &self.path)?;
             Ok(file)
         };
         rotated().or_else(|_| {
-            // Bounded all the same.
+            // If rotation fails, truncate the file to keep it bounded.
             full.set_len(0)?;
             Ok(full)
         })
@@ -287,7 +283,7 @@ pub fn shorten(file: &Path, older: &Path) -> io::Result<()> {
     let surplus = full.metadata()?.len().saturating_sub(KEPT_BYTES);
     full.seek(SeekFrom::Start(surplus))?;
     let mut last = Vec::new();
-    // The guard may be writing.
+    // Bound the read, since the guard may still be appending.
     (&full).take(2 * KEPT_BYTES).read_to_end(&mut last)?;
     full.set_len(0)?;
     let line =
@@ -302,7 +298,7 @@ fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     options.mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
-/// For the backend, twice: its standard output and error.
+/// Duplicates `writer` for the backend's standard output and error.
 pub(super) fn both(writer: io::PipeWriter) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((OwnedFd::from(writer.try_clone()?), OwnedFd::from(writer)))
 }

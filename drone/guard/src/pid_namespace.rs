@@ -1,6 +1,5 @@
-//! What holds a backend and everything it starts: a PID namespace where the guard may make one. And who holds the hard
-//! deadline beside the guard, which may be stopped, or blocked while it starts the backend: the namespace's init, or a
-//! watchdog where there is no namespace.
+//! Contains a backend and its descendants, in a PID namespace where possible. The namespace's init, or else a
+//! watchdog, enforces the hard deadline in case the guard is stopped or blocked.
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
@@ -23,23 +22,22 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::{fs, io};
 
-/// The name of the namespace's init in `/proc`, in every release.
+/// The name of the namespace's init in `/proc`. It must be the same in every release.
 pub const INIT_NAME: &CStr = c"holdfast-init";
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
 const TERM_ALL: Signal = Signal::SIGPWR;
-/// Tells init that the main process has ended, so that it exits once nothing else is left.
+/// Tells init that the main process has ended, so that init exits once no other process is left.
 const END_IF_ALONE: Signal = Signal::SIGUSR1;
-/// Within the smallest usual `pid_max`.
+/// The range of a backend's random first PID, which is below the smallest usual `pid_max`.
 const FIRST_PIDS: Range<i32> = 1_000..30_000;
-/// The last process id that the writer's PID namespace has given out.
+/// The file with the last PID allocated in the writer's PID namespace.
 pub const LAST_PID_FILE: &str = "/proc/sys/kernel/ns_last_pid";
 
-/// What [`contain`] has achieved.
+/// The mechanism that contains a backend's processes.
 #[derive(Debug)]
 pub enum Container {
     /// A PID namespace with this init.
     Namespace(Pid),
-    /// A control group.
     Group {
         group: ControlGroup,
         /// Kills the group at the hard deadline, and when the guard dies.
@@ -48,13 +46,13 @@ pub enum Container {
     /// Only the process tree below the guard.
     Tree {
         problem: String,
-        /// Kills the tree at the hard deadline if the guard does not; missing if it could not be forked.
+        /// Kills the tree at the hard deadline if the guard does not. `None` if the fork failed.
         watchdog: Option<Pid>,
     },
 }
 
 impl Container {
-    /// The process that holds the deadline beside the guard.
+    /// Returns the init or watchdog that enforces the deadline besides the guard.
     pub(crate) fn deputy(&self) -> Option<Pid> {
         match self {
             Self::Namespace(pid) | Self::Group { watchdog: pid, .. } => Some(*pid),
@@ -63,12 +61,12 @@ impl Container {
     }
 }
 
-/// Makes a PID namespace for later children, with an init that dies with this process and at the deadline, or says why
-/// it cannot. This process must have a single thread. It keeps the machine's mounts; the backend gets its own later.
+/// Creates a PID namespace for later children, whose init dies with this process and at the deadline. Falls
+/// back to a plain process tree. This process must have a single thread. It keeps the host's mounts.
 ///
-/// A backend that `has_data` begins at a random pid, or a stale pid file would always name a living process.
+/// With `has_data`, PIDs start at a random number, so that a stale PID file names no live process.
 pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
-    // Orphans of the tree become ours in any case. Inside a namespace they become its init's.
+    // Adopt orphans in case there is no namespace. Inside a namespace, its init adopts them.
     if let Err(e) = prctl::set_child_subreaper(true) {
         log_line(&format!("cannot become a subreaper: {e}"));
     }
@@ -78,16 +76,14 @@ pub fn contain(deadline: &SharedDeadline, has_data: bool) -> Container {
     let random = RandomState::new().hash_one(()) % u64::from(FIRST_PIDS.end.abs_diff(FIRST_PIDS.start));
     match start_init(deadline, InitFor::Backend, has_data.then_some(FIRST_PIDS.start + random as i32)) {
         Ok(init) => Container::Namespace(init),
-        // Children of this process would go to a namespace without an init: without a namespace for children again, the
-        // backend could not be started at all. The caller reports that.
+        // A namespace without an init admits no children, so the start will fail and report that.
         Err(e) => tree(format!("no init for the PID namespace: {e}"), deadline),
     }
 }
 
-/// Makes a PID namespace for later children without being root: within a user namespace, in which this process keeps its user
-/// and group.
+/// Creates a PID namespace without root, in a user namespace that keeps this process's user and group.
 pub(crate) fn unshare_as_user() -> io::Result<()> {
-    // Some systems allow a user namespace but nothing in it. There is no way back, so a child tries first.
+    // Rehearse in a child: `unshare` cannot be undone, and some systems allow nothing in a user namespace.
     rehearse(enter_user_namespace)?;
     enter_user_namespace()
 }
@@ -96,14 +92,14 @@ fn enter_user_namespace() -> io::Result<()> {
     let user = geteuid();
     let group = getegid();
     unshare(CloneFlags::CLONE_NEWUSER)?;
-    // Without the right to change its groups, a process may name its own.
+    // An unprivileged process must deny `setgroups` before it can write `gid_map`.
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
     Ok(unshare(CloneFlags::CLONE_NEWPID)?)
 }
 
-/// Has later children of this thread begin in the backend's namespace again, if it has one.
+/// Makes this thread's later children start in the backend's PID namespace, if it has one.
 pub fn join_namespace(container: &Container) -> io::Result<()> {
     let Container::Namespace(init) = container else { return Ok(()) };
     Ok(setns(fs::File::open(format!("/proc/{init}/ns/pid"))?, CloneFlags::CLONE_NEWPID)?)
@@ -129,14 +125,14 @@ pub(crate) fn own_group(deadline: &SharedDeadline) -> io::Result<Container> {
 
 pub(crate) fn tree(problem: String, deadline: &SharedDeadline) -> Container {
     let guard = Pid::this();
-    // A dead guard has no descendants, and its number may mean another process.
+    // Scan only while the guard is alive: afterwards its PID may be reused.
     let look = || Ok(Pid::parent() == guard && kill_descendants(guard, Some(Pid::this()))?);
     let watchdog = watchdog::start(c"holdfast-watch", deadline, || Hunt::run(look))
         .inspect_err(|e| log_line(&format!("no watchdog, so that the deadline is the guard's alone: {e}")));
     Container::Tree { problem, watchdog: watchdog.ok() }
 }
 
-/// Kills what lives below a process, but for one; whether anything did. An error says that something may.
+/// Kills the descendants of `root` other than `except`. Returns true if any was alive.
 fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
     let below = processes::below(root.as_raw())?;
     let is_target = |p: &&Process| !p.zombie && except.is_none_or(|except| except.as_raw() != p.pid);
@@ -147,8 +143,8 @@ fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
     Ok(!targets.is_empty())
 }
 
-/// Waits for the deadline, which may move, or until `is_done`, which is called first and then with the
-/// signals that arrive. All signals are blocked, as in the guard.
+/// Waits until the shared deadline passes or `is_done` returns true. `is_done` is called once at first, and
+/// then with each batch of signals. All signals must be blocked.
 fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo]) -> bool) -> io::Result<()> {
     let mut awaited = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, TERM_ALL, END_IF_ALONE] {
@@ -163,7 +159,7 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
             return Ok(());
         }
         received.clear();
-        // A deadline that was put off is found out at the earlier one; the timer wakes us then.
+        // Reread the deadline after each wake-up, since it may have been extended.
         let hard_boot_ms = deadline.get();
         continued.set(Some(hard_boot_ms))?;
         if boot_ms() >= hard_boot_ms {
@@ -177,7 +173,6 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
     }
 }
 
-/// What runs in the namespace of an init.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitFor {
     Backend,
@@ -191,7 +186,7 @@ pub(crate) fn start_init(
     first_pid: Option<i32>,
 ) -> nix::Result<Pid> {
     let (bound_read, bound_write) = pipe()?;
-    // SAFETY: a guard has one thread, so the child may do everything the parent may.
+    // SAFETY: the guard has one thread, so the child is not limited to async-signal-safe calls.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => {
             drop(bound_write);
@@ -212,19 +207,19 @@ pub(crate) fn start_init(
             if let Some(first) = first_pid {
                 let _ = fs::write(LAST_PID_FILE, (first - 1).to_string());
             }
-            // If the guard died before PDEATHSIG was set, no one reads this and init ends here. (In the namespace
-            // getppid() is 0 whether or not the parent lives.)
+            // This write fails if the guard died before PDEATHSIG was set. `getppid` cannot detect that,
+            // since it is always 0 in the namespace.
             if write(&bound_write, &[1]).is_err() {
                 exit_now(1);
             }
             drop(bound_write);
-            // The end of init is the end of the whole namespace, also of a backend before its exec.
+            // When init exits, the whole namespace dies, including a backend before its exec.
             let mut main_has_ended = false;
             let is_done = |signals: &[siginfo]| {
-                // A sender outside of the namespace has no number in it: the guard. Others have no say here.
+                // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Who sends SIGTERM to every process of a job reaches its command anyway.
+                    // Don't forward SIGTERM for a job: a sender that signals every process reaches it anyway.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
@@ -233,12 +228,12 @@ pub(crate) fn start_init(
                     }
                 }
                 while let Ok(Some(_)) = processes::reap(None) {}
-                // The last one to end is init's child, so that SIGCHLD tells of it.
+                // The last process to exit is init's child, so its SIGCHLD triggers this check.
                 main_has_ended && kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
             };
             match until_deadline(deadline, is_done) {
                 Ok(()) => {
-                    // The kernel would kill the others only after our exit, which takes CPU time.
+                    // Kill the others now: the kernel would do so only after init's exit, which needs CPU.
                     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
                     exit_now(0)
                 }
@@ -251,9 +246,9 @@ pub(crate) fn start_init(
     }
 }
 
-/// Asks every process of the backend to end, once.
+/// Sends SIGTERM once to every process of the backend.
 pub fn term_all(container: &Container, backend: Option<Pid>) {
-    // The command of `holdfast run` leads no group, unless it has made one.
+    // Fall back to `kill`: the command of `holdfast run` usually leads no process group.
     let term_main =
         || backend.map(|main| killpg(main, Signal::SIGTERM).or_else(|_| kill(main, Signal::SIGTERM)));
     match container {
@@ -286,8 +281,8 @@ fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     })
 }
 
-/// Ends Holdfast's own processes once nothing of the backend is left. Called after each child's exit, while
-/// the rest of the backend outlives its main process.
+/// Ends init or the watchdog once no process of the backend is left. Called after each child's exit, while
+/// other processes outlive the main process.
 pub fn end_if_alone(container: &Container) -> io::Result<()> {
     match container {
         Container::Namespace(init) => {
@@ -314,7 +309,7 @@ pub fn end_if_alone(container: &Container) -> io::Result<()> {
 
 /// Kills everything below the guard. Repeat until no child is left: the tree may grow while it is walked.
 pub fn kill_all(container: &Container, backend: Option<Pid>) {
-    // These calls stop most backends at once, however little CPU time is left for what follows.
+    // Signal the main process and its group first. That stops most backends even when CPU is scarce.
     if let Some(backend) = backend {
         let _ = (killpg(backend, Signal::SIGKILL), kill(backend, Signal::SIGKILL));
     }
@@ -324,15 +319,14 @@ pub fn kill_all(container: &Container, backend: Option<Pid>) {
             let _ = kill(*init, Signal::SIGKILL);
         }
         Container::Group { group, .. } => match group.kill() {
-            // The watchdog has no more use once the cgroup is empty. A process that has moved to another cgroup, as `su -`
-            // does, is still below the guard.
+            // The cgroup is empty. Kill the watchdog, and any process that left the cgroup, as `su -` does.
             Ok(true) => drop(kill_descendants(Pid::this(), None)),
             Ok(false) => {}
             Err(e) => log_line(&format!("cannot kill the control group: {e}")),
         },
         Container::Tree { watchdog, .. } => {
             match (kill_descendants(Pid::this(), *watchdog), watchdog) {
-                // The watchdog last: until then it is there should we be stopped.
+                // Kill the watchdog last, since it takes over if the guard is stopped.
                 (Ok(false), Some(watchdog)) => {
                     let _ = kill(*watchdog, Signal::SIGKILL);
                 }

@@ -1,5 +1,4 @@
-//! Puts the processes that renew a key and hold its deadline ahead of the backend, by means that need no cgroup. Each step is
-//! best effort: what the kernel refuses is left as it was.
+//! Best-effort ways, without cgroups, to prioritise lease renewal and deadline enforcement over the backend.
 
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -12,14 +11,14 @@ use std::sync::OnceLock;
 
 /// A backend's `oom_score_adj`: the OOM killer counts it as if it used another half of all memory.
 pub const BACKEND_OOM_SCORE_ADJ: i64 = 500;
-/// The shortest time slice, in nanoseconds. From Linux 6.12 on, a task with a short slice waits for fewer of the busy
-/// threads of its cgroup when it wakes up. Neither that nor a nice value bounds the wait: only a cgroup or a real-time policy does.
+/// The shortest time slice, in nanoseconds. Since Linux 6.12, a task with a short slice runs sooner after
+/// waking. Only a cgroup or a real-time policy bounds the wait; a slice or a nice value does not.
 const SLICE_NS: u64 = 100_000;
-/// `SCHED_FLAG_RESET_ON_FORK`.
+/// The kernel's `SCHED_FLAG_RESET_ON_FORK`.
 const RESET_ON_FORK: u64 = 1;
 const NICE_LOWEST: i32 = 19;
 
-/// As sched_setattr(2) has it.
+/// The struct of sched_setattr(2).
 #[repr(C)]
 #[derive(Default)]
 struct SchedAttr {
@@ -33,11 +32,11 @@ struct SchedAttr {
     period: u64,
 }
 
-/// Whether the system calls of this module return. A seccomp filter such as systemd's `SystemCallFilter=~@resources` kills the
-/// caller instead, so a child tries them. Children that are forked after the first call inherit the result.
+/// Returns true if this module's system calls are safe to make. A seccomp filter such as systemd's
+/// `SystemCallFilter=~@resources` would kill the caller, so a child tries them. The result is cached.
 pub(crate) fn is_allowed() -> bool {
     static IS_ALLOWED: OnceLock<bool> = OnceLock::new();
-    // SAFETY: integers alone.
+    // SAFETY: all arguments are integers.
     *IS_ALLOWED
         .get_or_init(|| unsafe { libc::prctl(libc::PR_GET_SECCOMP, 0, 0, 0, 0) } <= 0 || survives_calls())
 }
@@ -50,7 +49,7 @@ fn survives_calls() -> bool {
             let _ = prctl::set_dumpable(false);
             shorten_slice(0);
             set_nice(0, NICE_LOWEST);
-            // SAFETY: an empty range. The exit runs none of the parent's destructors.
+            // SAFETY: `mlock` gets an empty range, and `_exit` runs none of the parent's destructors.
             unsafe {
                 libc::mlock(std::ptr::null(), 0);
                 libc::_exit(0)
@@ -64,10 +63,10 @@ fn shorten_slice(pid: i32) {
     reschedule(pid, |attr| attr.runtime = SLICE_NS);
 }
 
-/// Changes how a process is scheduled, unless it has another policy than the default.
+/// Changes the scheduling attributes of `pid`, if it has the default policy.
 fn reschedule(pid: i32, change: impl FnOnce(&mut SchedAttr)) {
     let mut attr = SchedAttr::default();
-    // SAFETY: a struct of the size that is named, to write and then to read.
+    // SAFETY: `attr` is valid for reads and writes, and has the size that is passed.
     unsafe {
         let is_read =
             libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attr, size_of::<SchedAttr>(), 0) == 0;
@@ -79,19 +78,19 @@ fn reschedule(pid: i32, change: impl FnOnce(&mut SchedAttr)) {
 }
 
 fn set_nice(pid: i32, nice: i32) {
-    // SAFETY: integers alone.
+    // SAFETY: all arguments are integers.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, pid.cast_unsigned(), nice) };
 }
 
-/// Has a process run sooner after it wakes up. Its later children inherit that.
+/// Shortens the time slice of `pid`, so that it runs sooner after waking. Later children inherit this.
 pub(crate) fn wake_promptly(pid: Pid) {
     if is_allowed() {
         shorten_slice(pid.as_raw());
     }
 }
 
-/// Puts a process of `holdfast run` as far ahead of the command as it may, which keeps its caller's priority. The lowest real-time
-/// priority takes `CAP_SYS_NICE` or `RLIMIT_RTPRIO`. Later children and threads do not inherit it.
+/// Prioritises a process of `holdfast run` over the command, which keeps its caller's priority. Uses the
+/// lowest real-time priority, given `CAP_SYS_NICE` or `RLIMIT_RTPRIO`. Children and threads don't inherit it.
 pub fn outweigh_command(pid: Pid) {
     if is_allowed() {
         shorten_slice(pid.as_raw());
@@ -102,8 +101,8 @@ pub fn outweigh_command(pid: Pid) {
     }
 }
 
-/// Keeps the program, libraries, stack and heap of this process in memory, so that it need not wait for a disk when backends have
-/// used up the memory. Without `CAP_IPC_LOCK` it locks what fits into `RLIMIT_MEMLOCK`. Returns whether all was locked.
+/// Locks this process's program, libraries, stack and heap in memory, so that memory pressure cannot make it
+/// wait for a disk. Without `CAP_IPC_LOCK`, `RLIMIT_MEMLOCK` applies. Returns true if all was locked.
 pub fn stay_in_memory() -> bool {
     let lock = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
@@ -113,7 +112,7 @@ pub fn stay_in_memory() -> bool {
         }
         let (start, end) = range.split_once('-')?;
         let (start, end) = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
-        // SAFETY: it changes no memory.
+        // SAFETY: `mlock` does not modify memory.
         Some(unsafe { libc::mlock(std::ptr::without_provenance(start), end - start) } == 0)
     };
     let failures =
@@ -121,24 +120,23 @@ pub fn stay_in_memory() -> bool {
     is_allowed() && fs::read("/proc/self/maps").is_ok_and(|maps| failures(maps) == 0)
 }
 
-/// For a backend without a CPU cgroup. Async-signal-safe after [`is_allowed`].
+/// Lowers the priority of a backend without a CPU cgroup. Async-signal-safe after [`is_allowed`].
 pub(crate) fn yield_cpu() {
     if is_allowed() {
         set_nice(0, NICE_LOWEST);
     }
 }
 
-/// For a backend without a `pids` cgroup: it cannot fork once its user has so many processes and threads. Root is exempt.
-/// Async-signal-safe.
+/// Sets `RLIMIT_NPROC` for a backend without a `pids` cgroup. Root is exempt. Async-signal-safe.
 pub(crate) fn limit_tasks(tasks_max: u64) {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NPROC) {
         let _ = setrlimit(Resource::RLIMIT_NPROC, soft.min(tasks_max), hard.min(tasks_max));
     }
 }
 
-/// Has the OOM killer choose this backend before the drone and the guards. Async-signal-safe.
+/// Makes the OOM killer prefer this backend to the drone and the guards. Async-signal-safe.
 pub(crate) fn die_first_without_memory() {
-    // SAFETY: a valid C string.
+    // SAFETY: the path is a valid C string.
     let fd = unsafe { libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC) };
     if fd < 0 {
         return;
@@ -148,7 +146,7 @@ pub(crate) fn die_first_without_memory() {
     let mut text = [0u8; 8];
     let length = file.read(&mut text).unwrap_or(0);
     let inherited = str::from_utf8(&text[..length]).ok().and_then(|it| it.trim().parse().ok()).unwrap_or(0);
-    // The drone of a Kubernetes pod may have a high score itself.
+    // Add to the inherited score, since a drone in a Kubernetes pod may have a high one itself.
     let score = (BACKEND_OOM_SCORE_ADJ + i64::max(inherited, 0)).min(1_000);
     if write!(&mut text[..], "{score:<4}").is_ok() {
         let _ = file.write(&text[..4]);

@@ -1,8 +1,8 @@
-//! The machine's processes and their parents, as `/proc` shows them.
+//! Inspects and signals the machine's processes through `/proc` and pidfds.
 //!
 //! A failed scan (no free descriptor, no memory, no permission) is an error, never an empty result. Only a
-//! process that has ended is omitted. One that is exiting, which a hung disk or another process may delay for
-//! long, no longer shows its command line and environment, so reading those fails too.
+//! process that has ended is omitted. An exiting process, which a hung disk can delay for long, hides its
+//! command line and environment, so reading those fails too.
 
 use crate::clock::boot_ms;
 use nix::sys::signal::{SigSet, Signal};
@@ -16,28 +16,25 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-/// The kernel's ticks, as `/proc` has them, in milliseconds.
+/// The length of the clock ticks in `/proc`.
 const TICK_MS: u64 = 10;
-/// Most looks of [`ask_each`].
 const ASK_LOOKS_MAX: u32 = 5;
-/// Of a process's flags (`PF_KTHREAD`): it is a thread of the kernel.
+/// `PF_KTHREAD`, the process flag of a kernel thread.
 const KERNEL_THREAD: u64 = 0x0020_0000;
 
-/// A process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
     pub pid: i32,
-    /// Its parent's number; 0 for one that cannot be seen.
+    /// The parent's PID, or 0 if the parent is not visible.
     pub parent: i32,
     /// The process has ended with all of its threads, and waits to be reaped.
     pub zombie: bool,
-    /// The process is a kernel thread.
     pub kernel: bool,
     /// The start time, in kernel ticks since the boot. Together with the pid it is unique.
     pub started: u64,
 }
 
-/// Numbers of all processes. It is no snapshot: processes come and go while they are looked at.
+/// Lists all PIDs. This is not a snapshot: processes come and go during the listing.
 pub fn pids() -> io::Result<Vec<i32>> {
     let mut pids = Vec::new();
     for entry in fs::read_dir("/proc")? {
@@ -46,7 +43,6 @@ pub fn pids() -> io::Result<Vec<i32>> {
     Ok(pids)
 }
 
-/// All processes.
 pub fn all() -> io::Result<Vec<Process>> {
     let mut all = Vec::new();
     for pid in pids()? {
@@ -55,9 +51,9 @@ pub fn all() -> io::Result<Vec<Process>> {
     Ok(all)
 }
 
-/// The processes from which to find this one's descendants: like [`all`], but also where `/proc` is mounted with `hidepid`. That
-/// hides the processes of other users, and of this user those that are not dumpable, such as `ssh-agent`. A hidden process is
-/// listed if its parent is visible, with its number and parent alone. A subreaper finds the rest once it has killed their parents.
+/// Like [`all`], but also finds children that `hidepid` hides: other users' processes, and those that are not
+/// dumpable, such as `ssh-agent`. A hidden process is listed, with only its PID and parent, if the parent is
+/// visible. A subreaper finds the rest once it has killed their parents.
 pub fn lineage() -> io::Result<Vec<Process>> {
     let visible = |pid| match one(pid) {
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(None),
@@ -81,7 +77,7 @@ pub fn lineage() -> io::Result<Vec<Process>> {
     Ok(found)
 }
 
-/// The children of a process; none if it has ended or become hidden meanwhile.
+/// Returns the children of `pid`, or nothing if it has ended or is hidden.
 fn children(pid: i32) -> Vec<i32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let lists: Vec<_> =
@@ -89,7 +85,7 @@ fn children(pid: i32) -> Vec<i32> {
     lists.iter().flat_map(|list| list.split_ascii_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
 }
 
-/// The descendants of a process, parents first, at a cost that does not grow with the machine's processes.
+/// Returns the descendants of `root`, parents first, without scanning all of `/proc`.
 ///
 /// The kernel's list of children can skip one while another is reaped. So this fails if a listed process or
 /// thread is gone or hidden, and also on a kernel without such lists.
@@ -111,20 +107,18 @@ pub(crate) fn walk_descendants(root: i32) -> io::Result<Vec<i32>> {
     Ok(found)
 }
 
-/// The descendants of a process, parents first. It reads all of `/proc` only if the kernel's lists of children are missing,
-/// hidden or changing.
+/// Returns the descendants of `root`, parents first. Scans all of `/proc` only if the fast walk fails.
 pub fn below(root: i32) -> io::Result<Vec<Process>> {
     let walk = || {
         let pids = walk_descendants(root).ok()?;
         let found = pids.iter().map(|pid| one(*pid).ok()?).collect::<Option<Vec<_>>>()?;
-        // An exiting process hands its children to an ancestor, whose list the first walk may have passed.
+        // Walk twice: an exiting process reparents its children to a list that may have been read already.
         (walk_descendants(root).ok()? == pids).then_some(found)
     };
     walk().map_or_else(|| Ok(descendants(&lineage()?, root)), Ok)
 }
 
-/// Whether all threads of a process sleep, and none of its children was started within `recent`. False if it has
-/// ended or is hidden.
+/// Returns true if `pid` is visible, all its threads sleep, and no child was started within `recent`.
 pub fn is_idle(pid: i32, recent: Duration) -> bool {
     let is_asleep = || {
         let sleeps = |thread: io::Result<fs::DirEntry>| {
@@ -139,14 +133,14 @@ pub fn is_idle(pid: i32, recent: Duration) -> bool {
     is_asleep() && children(pid).into_iter().all(is_old) && is_asleep()
 }
 
-/// Reads a file of `/proc` in few calls. `fs::read` begins with tiny ones, since such a file has no size.
+/// Reads a `/proc` file with a large buffer. `fs::read` would make many tiny reads, as it has no size.
 pub(crate) fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::with_capacity(16 << 10);
     fs::File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// One process; none if it has been reaped.
+/// Reads the state of `pid`, or returns `None` if it has been reaped.
 pub fn one(pid: i32) -> io::Result<Option<Process>> {
     let Some(stat) = read(pid, "stat")? else { return Ok(None) };
     parse_stat(pid, &stat).map(Some).ok_or_else(|| {
@@ -154,10 +148,10 @@ pub fn one(pid: i32) -> io::Result<Option<Process>> {
     })
 }
 
-/// Reads "pid (name) state ppid …", as proc(5) has it. The name may hold any bytes, also parentheses.
+/// Parses `/proc/PID/stat`. The name in it may contain any bytes, including parentheses.
 fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
     let number = |field: usize| stat_field(stat, field)?.parse::<u64>().ok();
-    // A process of which the first thread alone has ended shows as a zombie, too.
+    // A process whose main thread has exited also shows as a zombie, so count its threads too.
     let is_zombie = matches!(stat_field(stat, 3)?, "Z" | "X");
     let threads = number(20)?;
     Some(Process {
@@ -169,23 +163,23 @@ fn parse_stat(pid: i32, stat: &[u8]) -> Option<Process> {
     })
 }
 
-/// A field of `/proc/PID/stat` behind the name, numbered as in proc(5), where the state is the third.
+/// Returns a field of `/proc/PID/stat` after the name, numbered as in proc(5), where the state is 3.
 pub fn stat_field(stat: &[u8], field: usize) -> Option<&str> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     std::str::from_utf8(stat.get(name_end + 1..)?).ok()?.split_ascii_whitespace().nth(field - 3)
 }
 
-/// A file of `/proc/PID`; none if the process has been reaped.
+/// Reads a file of `/proc/PID`, or returns `None` if the process has been reaped.
 pub fn read(pid: i32, file: &str) -> io::Result<Option<Vec<u8>>> {
     if_there(fs::read(format!("/proc/{pid}/{file}")))
 }
 
-/// Whether a process has this name, which it keeps until it is reaped.
+/// Returns true if the process's `comm` is `name`. A zombie keeps its name.
 pub fn has_name(pid: i32, name: &CStr) -> io::Result<bool> {
     Ok(read(pid, "comm")?.is_some_and(|found| found.trim_ascii_end() == name.to_bytes()))
 }
 
-/// Takes the error of a process that has been reaped for its absence.
+/// Converts `ENOENT` and `ESRCH`, as for a reaped process, to `None`.
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Ok(found) => Ok(Some(found)),
@@ -194,10 +188,10 @@ pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The value of a variable in a process's environment; none if it has ended.
+/// Returns the variable `name` from a process's environment, or `None` if it is unset or the process ended.
 ///
-/// The environment of another user's process, or of a more privileged one, may be hidden from a drone. If the drone cannot
-/// have started it, it is none of its backends'; any other that cannot be read (a setuid program, for one) is an error.
+/// An unreadable environment gives `None` if the drone cannot have started the process. Otherwise, as for a
+/// setuid program, it is an error.
 pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
     let mut environment = match read(pid, "environ") {
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied && is_foreign(pid)? => return Ok(None),
@@ -205,7 +199,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
     };
     if environment.is_empty() {
         environment = match check_shown(pid) {
-            // It may have been replacing its program, and be done by now.
+            // Read again, since the process may have been in an exec that has finished by now.
             Ok(()) => read(pid, "environ")?.unwrap_or_default(),
             Err(hidden) => shown_by_threads(pid)?.ok_or(hidden)?,
         };
@@ -214,8 +208,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
     Ok(environment.split(|byte| *byte == 0).find_map(value))
 }
 
-/// Fails for a process that lives and shows nothing of itself, if the drone can have started it. It is ending, or is just
-/// replacing its program.
+/// Fails if a live process that the drone may have started is exiting or in the middle of an exec.
 fn check_shown(pid: i32) -> io::Result<()> {
     // The last field that an exec sets, after the environment. It is 0 until then, and again during exit.
     const START_CODE: usize = 26;
@@ -228,8 +221,7 @@ fn check_shown(pid: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// The environment as any thread of a process shows it. The first one shows nothing if it has ended before the others, which
-/// may run for as long as they like.
+/// Reads the environment through any live thread, since an exited main thread shows none.
 fn shown_by_threads(pid: i32) -> io::Result<Option<Vec<u8>>> {
     let Some(threads) = if_there(fs::read_dir(format!("/proc/{pid}/task")))? else { return Ok(None) };
     for thread in threads {
@@ -242,8 +234,8 @@ fn shown_by_threads(pid: i32) -> io::Result<Option<Vec<u8>>> {
     Ok(None)
 }
 
-/// Whether this process cannot have started that one, nor anything that it has started: it has nothing of this process's
-/// user (no real, effective, saved or file-system user id), or it may do what is beyond this process's bounding set.
+/// Returns true if `pid` cannot descend from this process: none of its user ids is ours, or it has a
+/// capability outside our bounding set.
 pub fn is_foreign(pid: i32) -> io::Result<bool> {
     let Some(status) = read(pid, "status")? else { return Ok(true) };
     let own_status = fs::read("/proc/self/status")?;
@@ -253,13 +245,13 @@ pub fn is_foreign(pid: i32) -> io::Result<bool> {
     Ok(ids.split_ascii_whitespace().all(|id| id != own_id) || beyond != 0)
 }
 
-/// Whether this process may send signals to all others (`CAP_KILL`).
+/// Returns true if this process has `CAP_KILL`.
 pub fn may_signal_all() -> io::Result<bool> {
     const CAP_KILL: u64 = 1 << 5;
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & CAP_KILL != 0)
 }
 
-/// Whether this process may run a backend as another user, and give that user a directory.
+/// Returns true if this process may run a backend as another user, and chown its directory.
 pub fn may_change_user() -> io::Result<bool> {
     const CAP_CHOWN: u64 = 1;
     const CAP_SETGID: u64 = 1 << 6;
@@ -268,13 +260,12 @@ pub fn may_change_user() -> io::Result<bool> {
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & needed == needed)
 }
 
-/// Whether a process has a handler for `signal`.
 #[cfg(target_arch = "x86_64")]
 pub(crate) fn has_handler(pid: i32, signal: i32) -> io::Result<bool> {
     Ok(capabilities(&fs::read(format!("/proc/{pid}/status"))?, "SigCgt:")? & (1 << (signal - 1)) != 0)
 }
 
-/// The signals that were sent to a process and that it blocks.
+/// Returns the signals that are pending for `pid` because it blocks them.
 pub fn pending_signals(pid: i32) -> io::Result<SigSet> {
     let mask = capabilities(&fs::read(format!("/proc/{pid}/status"))?, "ShdPnd:")?;
     Ok(Signal::iterator().filter(|signal| mask & (1 << (*signal as i32 - 1)) != 0).collect())
@@ -295,12 +286,12 @@ pub(crate) fn retitle(title: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// One of the capability or signal sets in `/proc/PID/status`.
+/// Parses a capability or signal mask from `/proc/PID/status`.
 fn capabilities(status: &[u8], set: &str) -> io::Result<u64> {
     u64::from_str_radix(status_line(status, set)?.trim(), 16).map_err(io::Error::other)
 }
 
-/// The rest of the line of `/proc/PID/status` that begins so.
+/// Returns the value of the field `name` in `/proc/PID/status`.
 fn status_line(status: &[u8], name: &str) -> io::Result<String> {
     let status = String::from_utf8_lossy(status);
     let line = status.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
@@ -309,7 +300,7 @@ fn status_line(status: &[u8], name: &str) -> io::Result<String> {
     })
 }
 
-/// A handle on a process that cannot come to mean another one; none if there is no such process.
+/// Opens a pidfd, which is immune to PID reuse. Returns `None` if there is no such process.
 pub fn handle(pid: i32) -> io::Result<Option<OwnedFd>> {
     // SAFETY: pidfd_open takes two integers and returns a new descriptor (close-on-exec) or -1.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0u32) };
@@ -323,27 +314,26 @@ pub fn handle(pid: i32) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// Sends a signal to the process of a [`handle`].
 pub fn signal(handle: &OwnedFd, signal: i32) -> io::Result<()> {
     let none = std::ptr::null::<libc::siginfo_t>();
-    // SAFETY: a signal to an open handle; a null siginfo means what kill(2) sends.
+    // SAFETY: the pidfd is open, and a null `siginfo` makes the call act like kill(2).
     let rc = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, handle.as_raw_fd(), signal, none, 0u32) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Whether a read would return at once. For a [`handle`], whether its process has ended.
+/// Returns true if a read would not block. For a [`handle`], this means that its process has ended.
 pub fn is_readable(fd: RawFd) -> bool {
     let mut poll = libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
-    // SAFETY: one valid pollfd.
+    // SAFETY: `poll` is one valid `pollfd`.
     unsafe { libc::poll(&raw mut poll, 1, 0) > 0 }
 }
 
-/// Reaps this child, or any, if it has ended. `ECHILD` says that there is none.
+/// Reaps the child `pid`, or any child, if it has exited. Fails with `ECHILD` if there is no such child.
 ///
 /// nix's `waitpid` would reap a child that died of a real-time signal and then return an error.
 pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     let mut status = 0;
-    // SAFETY: a status to write. The call does not wait, so no signal interrupts it.
+    // SAFETY: `status` is valid for writes. The call does not block, so no signal interrupts it.
     match unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) } {
         ..0 => Err(io::Error::last_os_error()),
         0 => Ok(None),
@@ -351,8 +341,8 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
     }
 }
 
-/// Asks processes to end, each once. Repeats `look` until it finds none that the previous scan missed. Spares
-/// processes that were started after the first request, such as for a clean-up.
+/// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
+/// that were started after the first round, such as for a clean-up.
 pub fn ask_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,
@@ -373,7 +363,6 @@ pub fn ask_each(
     Ok(())
 }
 
-/// All descendants of a process.
 pub fn descendants(all: &[Process], root: i32) -> Vec<Process> {
     let mut children: BTreeMap<i32, Vec<Process>> = BTreeMap::new();
     for process in all {
@@ -382,7 +371,7 @@ pub fn descendants(all: &[Process], root: i32) -> Vec<Process> {
     let mut found = Vec::new();
     let mut ancestors = vec![root];
     while let Some(ancestor) = ancestors.pop() {
-        // Removed, so that numbers that were used again while we looked make no circle.
+        // Remove each visited list, so that PIDs reused during the scan cannot form a cycle.
         for child in children.remove(&ancestor).unwrap_or_default() {
             found.push(child);
             ancestors.push(child.pid);

@@ -1,5 +1,5 @@
-//! The cgroups of a process backend. They enforce its limits, and with or without limits they keep it from taking the CPU time and
-//! the process ids that the drone and the guards need. Guard and init stay outside, so no limit delays or kills them.
+//! The cgroups of a process backend. They enforce its limits, and always keep it from starving the drone and
+//! the guards of CPU time and PIDs. Guard and init stay outside, so no limit delays or kills them.
 
 use crate::command_cgroup;
 use crate::hierarchy::{Controller, Hierarchies, Hierarchy, write};
@@ -13,38 +13,37 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// One percent of the period in which a new cgroup's CPU time is counted (100 ms), in microseconds.
+/// One percent of a cgroup's default CPU period (100 ms), in microseconds.
 const CPU_PERCENT_US: u64 = 1_000;
-/// Backends together get this much of the processes and threads that the drone can have.
+/// The backends' combined share of the processes and threads that the drone can have.
 const TASKS_PERCENT: u64 = 75;
-/// The processes and threads that an isolated backend can have, unless it names a limit.
+/// The default limit on an isolated backend's processes and threads.
 pub const ISOLATED_PROCESSES_DEFAULT: u64 = 4_096;
-/// Why a memory limit, which includes swap, cannot be enforced.
+/// The error for a memory limit, which includes swap, on a kernel without swap accounting.
 pub const SWAP_NOT_COUNTED: &str =
     "the machine has swap, which its kernel does not count; turn swap off, or boot with swapaccount=1";
-/// An empty cgroup that is older than this is not waiting for its backend.
+/// An empty cgroup older than this counts as left over from a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Controller::Cpu];
 
-/// What a backend may use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceLimits {
-    /// Name of its cgroups, which no other backend of this machine has.
+    /// The name of the backend's cgroups, which is unique on this machine.
     pub group: String,
     /// Whether the operator allows a cgroup beside the drone's, outside the drone's restrictions.
     pub may_be_sibling: bool,
-    /// Memory and swap together.
+    /// The limit on memory and swap together.
     pub memory_bytes: Option<u64>,
-    /// Of one CPU.
+    /// The CPU limit, in percent of one CPU.
     pub cpu_percent: Option<u64>,
-    /// Each thread counts.
+    /// The limit on processes, in which each thread counts.
     pub processes: Option<u64>,
     /// Applies if `processes` is absent. Unlike that limit, it does not fail the start without cgroups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes_default: Option<u64>,
 }
 
-/// The way into a backend's cgroup of one controller.
+/// The open file through which a process enters one of the backend's cgroups.
 struct Entrance {
     controller: Controller,
     /// The cgroup enforces a limit, so the backend must not run without it.
@@ -52,15 +51,13 @@ struct Entrance {
     file: io::Result<File>,
 }
 
-/// The cgroups that were created for a backend.
 pub(crate) struct BackendGroups {
     entrances: Vec<Entrance>,
     tasks_max: Option<u64>,
 }
 
 impl BackendGroups {
-    /// Moves this process, which must have one thread, into its cgroups, and does without those that enforce no limit and are
-    /// unavailable. Async-signal-safe.
+    /// Moves this single-threaded process into its cgroups, skipping optional ones. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
         precedence::die_first_without_memory();
         for entrance in &self.entrances {
@@ -97,8 +94,8 @@ impl ResourceLimits {
         }
     }
 
-    /// Whether the backend belongs in the parent of those with limits. A threaded cgroup can enforce the
-    /// default too, is faster to enter and stays in the drone's unit, but it needs delegation.
+    /// Returns true if the backend belongs in the parent for backends with limits. For the default limit
+    /// alone, a threaded cgroup is faster to enter and stays in the drone's unit, but needs delegation.
     fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
         self.has_limits()
             || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
@@ -108,7 +105,7 @@ impl ResourceLimits {
         self.may_be_sibling || !(is_v2 && self.has_limits())
     }
 
-    /// Creates the cgroups. Fails only if a limit cannot be enforced. `freezes` asks for one of version 2.
+    /// Creates the cgroups, with a v2 one if `freezes`. Fails only if a limit cannot be enforced.
     pub(crate) fn make_groups(&self, freezes: bool) -> io::Result<BackendGroups> {
         let hierarchies = Hierarchies::read();
         let mut groups = self.make_limit_groups(&hierarchies)?;
@@ -161,8 +158,8 @@ impl ResourceLimits {
         Ok(entrance)
     }
 
-    /// The cgroup for the command of `holdfast run`, if it needs one: where real-time CPU time is budgeted by cgroup and the caller's
-    /// has none, the guard cannot [outweigh](precedence::outweigh_command) the command. Only version 1 has such budgets.
+    /// Returns a cgroup for the command of `holdfast run` if the caller's v1 cgroup has no real-time budget.
+    /// The guard then cannot [outweigh](precedence::outweigh_command) the command by its priority.
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
         let budget = number(hierarchy.own_and_above().next()?.join("cpu.rt_runtime_us"));
@@ -175,14 +172,14 @@ impl ResourceLimits {
         })
     }
 
-    /// Moves this process into that cgroup, if it may.
+    /// Moves this process into the cgroup from [`Self::for_command`], ignoring errors.
     pub(crate) fn enter_as_command(&self) {
         let entrance =
             Hierarchies::read().find(Controller::Cpu).and_then(|cpu| cpu.create(&self.group, false));
         let _ = entrance.and_then(|entrance| command_cgroup::enter(&entrance));
     }
 
-    /// Whether the kernel has killed a process of the backend for lack of memory.
+    /// Returns true if the OOM killer has killed a process of the backend.
     pub(crate) fn ran_out_of_memory(&self) -> bool {
         let Ok(hierarchy) = Hierarchies::read().find(Controller::Memory) else { return false };
         let file = if hierarchy.is_v2 { "memory.events" } else { "memory.oom_control" };
@@ -194,7 +191,7 @@ impl ResourceLimits {
 
 fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
     let set = |file: &str, value: u64| write(&dir.join(file), &value.to_string());
-    // A kernel that does not count swap has no such file.
+    // The swap file is missing on a kernel without swap accounting.
     let set_swap = |file, value| match if_there(set(file, value))? {
         None if machine_has_swap() => Err(io::Error::other(SWAP_NOT_COUNTED)),
         _ => Ok(()),
@@ -215,7 +212,7 @@ fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
     }
 }
 
-/// Whether any swap area is in use. A kernel without swap has no such list.
+/// Returns true if any swap area is in use. A kernel without swap has no `/proc/swaps`.
 pub fn machine_has_swap() -> bool {
     fs::read_to_string("/proc/swaps").is_ok_and(|areas| areas.lines().count() > 1)
 }
@@ -224,18 +221,18 @@ fn number(file: impl AsRef<Path>) -> Option<u64> {
     fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// The directories of this process's memory cgroup and of all above it.
+/// Returns the directories of this process's memory cgroup and of its ancestors.
 pub fn own_memory_cgroups() -> Vec<PathBuf> {
     let memory = Hierarchies::read().find(Controller::Memory);
     memory.iter().flat_map(Hierarchy::own_and_above).map(Path::to_owned).collect()
 }
 
-/// Where a backend's memory cgroup is, if it has a memory limit.
+/// Returns the path that the memory cgroup `group` has if the backend has a memory limit.
 pub fn memory_cgroup_of(group: &str) -> Option<PathBuf> {
     Some(Hierarchies::read().find(Controller::Memory).ok()?.parent(true).join(group))
 }
 
-/// The backends' share of the processes and threads that the machine can have.
+/// Returns the backends' share of the machine's limit on processes and threads.
 pub fn machine_tasks_max() -> Option<u64> {
     ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"]
         .into_iter()
@@ -244,7 +241,7 @@ pub fn machine_tasks_max() -> Option<u64> {
         .map(share)
 }
 
-/// The same, within the limits of the drone's cgroups and of its user.
+/// Like [`machine_tasks_max`], but also within the limits of the drone's cgroups and user.
 fn tasks_max(hierarchies: &Hierarchies) -> Option<u64> {
     let pids = hierarchies.find(Controller::Pids);
     let of_groups =
@@ -258,8 +255,7 @@ fn share(tasks: u64) -> u64 {
     tasks.saturating_mul(TASKS_PERCENT) / 100
 }
 
-/// Lifts the CPU limit of a backend that is being killed, if it has one: a process needs CPU time to give back its memory and
-/// to close its files. After a failure that only takes longer.
+/// Lifts the CPU limit of a backend that is being killed, since exiting needs CPU time. Best effort.
 pub fn lift_cpu_limit(group: &str) {
     let Ok(hierarchy) = Hierarchies::read().find(Controller::Cpu) else { return };
     let (file, unlimited) = if hierarchy.is_v2 { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
@@ -286,7 +282,6 @@ pub fn remove_groups(group: &str) {
     }
 }
 
-/// Removes the empty cgroups that crashes have left.
 fn remove_abandoned(hierarchy: &Hierarchy) {
     for parent in hierarchy.parents() {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
@@ -303,8 +298,8 @@ fn remove_abandoned(hierarchy: &Hierarchy) {
     }
 }
 
-/// For a drone that starts: removes the cgroups that crashes have left, and tries to create those of `probe`,
-/// a backend that names no limits. Returns why that failed, for each controller for which it did.
+/// Removes cgroups left by crashes, and tries to create those of `probe`, a backend without limits. Returns
+/// an error message for each controller that failed. Called when a drone starts.
 pub fn prepare_groups(probe: &ResourceLimits) -> Vec<String> {
     all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
     let groups = probe.make_limit_groups(&Hierarchies::read());

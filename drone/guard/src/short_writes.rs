@@ -1,8 +1,8 @@
 //! Completes the writes that a stop has cut short.
 //!
-//! SIGSTOP and both cgroup freezers wake a thread that is blocked in a write to a pipe, socket or terminal. The
-//! call then returns the bytes written so far, and programs such as `python3 -u` drop the rest. So the guard
-//! attaches to such a thread with ptrace before the stop ends. It has the thread repeat the system call for the
+//! SIGSTOP and both cgroup freezers wake a thread that is blocked in a write to a pipe, socket or terminal.
+//! The call then returns a short count, and programs such as `python3 -u` drop the rest. The guard therefore
+//! attaches to such a thread with ptrace before the stop ends. It makes the thread repeat the call for the
 //! remaining bytes, sets the total as the result of the original call, and detaches.
 //!
 //! A tracee stays in a ptrace stop until [`ShortWrites::advance`], so it cannot run during a later stop.
@@ -25,10 +25,10 @@ use std::time::Duration;
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];
-/// `ERESTARTSYS`, which only a tracer sees. A send with a timeout gets `EINTR` instead, and ends, since each
-/// repetition would start its timeout again.
+/// `ERESTARTSYS`, which only a tracer sees. A send with a timeout gets `EINTR` instead, and is not repeated,
+/// since that would restart its timeout.
 const INTERRUPTED: i64 = -512;
-/// The code segment of 64-bit programs. Others have different system call numbers.
+/// The code segment of 64-bit programs. 32-bit programs have different system call numbers.
 const CODE_64: u64 = 0x33;
 const SYSCALL_INSTRUCTION_BYTES: u64 = 2;
 /// The `si_code` of a stop at the entry to a system call, or at its exit.
@@ -43,7 +43,7 @@ pub(crate) struct ShortWrites {
 }
 
 impl ShortWrites {
-    /// Traces a stopped thread if it is returning from a write. A thread that may not be traced keeps its count.
+    /// Traces a stopped thread if it is returning from a write. If ptrace is denied, the write stays short.
     pub(crate) fn attach(&mut self, thread: i32) {
         let call = processes::read(thread, "syscall").ok().flatten().unwrap_or_default();
         let number = String::from_utf8_lossy(&call).split(' ').next().and_then(|it| it.parse().ok());
@@ -74,7 +74,7 @@ impl ShortWrites {
     }
 }
 
-/// A tracee's parent learns of its end only after the tracer. The main thread reaps the guard's own children.
+/// Reaps a dead tracee so that its parent is notified. The main thread reaps the guard's own children.
 fn reap_if_ended(thread: Pid) -> nix::Result<()> {
     let mut flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::__WALL;
     let process = processes::one(thread.as_raw()).ok().flatten();
@@ -84,9 +84,9 @@ fn reap_if_ended(thread: Pid) -> nix::Result<()> {
 
 /// Handles one ptrace stop. Returns whether the thread is still traced.
 fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
-    // SAFETY: each request fills a value of the type that is named with it.
+    // SAFETY: `PTRACE_GETSIGINFO` fills a `siginfo_t`.
     let stop = unsafe { get::<libc::siginfo_t>(libc::PTRACE_GETSIGINFO.into(), thread) }?;
-    // SAFETY: as above.
+    // SAFETY: `PTRACE_GETREGS` fills a `user_regs_struct`.
     let registers = unsafe { get::<user_regs_struct>(libc::PTRACE_GETREGS.into(), thread) }?;
     let is_event = stop.si_code >> 8 == libc::PTRACE_EVENT_STOP;
     let signal = if is_event || stop.si_code == SYSCALL_STOP { 0 } else { stop.si_signo };
@@ -100,7 +100,7 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
         write.is_in_call = !write.is_in_call;
         !write.is_in_call && write.take_result(registers.rax.cast_signed())
     } else {
-        // A signal with a handler ends a write early without a stop too.
+        // Finish here on a handled signal, which would also end the write early without a stop.
         signal != 0 && processes::has_handler(thread.as_raw(), signal).unwrap_or(true)
     };
     // Another thread may have closed the descriptor, and opened something else under its number.
@@ -118,7 +118,7 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
     request(resume.into(), thread, signal).map(|()| true)
 }
 
-/// The device and inode of the pipe, socket or terminal at a descriptor. A stop cuts no write to anything else.
+/// Returns the device and inode at `descriptor` if it is a pipe, socket or terminal.
 fn stream_of(thread: Pid, descriptor: u64) -> Option<(u64, u64)> {
     let found = fs::metadata(format!("/proc/{thread}/fd/{}", descriptor as u32)).ok()?;
     let kind = found.file_type();
@@ -126,11 +126,11 @@ fn stream_of(thread: Pid, descriptor: u64) -> Option<(u64, u64)> {
 }
 
 struct ShortWrite {
-    /// See [`stream_of`].
+    /// The device and inode that the write goes to.
     stream: (u64, u64),
     /// The registers at the return of the original call. `rax` counts the bytes written so far.
     returned: user_regs_struct,
-    /// The addresses of the bytes that are left. No range is empty.
+    /// The address ranges that remain to be written. No range is empty.
     rest: VecDeque<Range<u64>>,
     /// The flags of a send, or `None` for a write.
     send_flags: Option<u64>,
@@ -138,10 +138,10 @@ struct ShortWrite {
 }
 
 impl ShortWrite {
-    /// Returns `None` unless the call has written a part of its bytes. The kernel restarts one that wrote none.
+    /// Decodes a partial write from the registers. The kernel itself restarts a call that wrote nothing.
     fn of(thread: Pid, returned: user_regs_struct) -> Option<Self> {
         let user_regs_struct { rax, rsi, rdx, r10, .. } = returned;
-        // The kernel may have rewound the thread for that restart already. `rcx` has the return address.
+        // Detect a thread that the kernel has already rewound for a restart. `rcx` has the return address.
         let is_rewound = rax == returned.orig_rax && returned.rip != returned.rcx;
         if returned.cs != CODE_64 || rax.cast_signed() <= 0 || is_rewound {
             return None;
@@ -180,7 +180,7 @@ impl ShortWrite {
         });
     }
 
-    /// Counts the result of a repeated call. Returns true if the write is complete, or has met an error.
+    /// Records the result of a repeated call. Returns true if the write is complete, or has failed.
     fn take_result(&mut self, result: i64) -> bool {
         if result <= 0 {
             return result != INTERRUPTED;
@@ -190,7 +190,7 @@ impl ShortWrite {
         self.rest.is_empty()
     }
 
-    /// The registers with which the thread executes its `syscall` instruction again, for the next buffer.
+    /// Returns the registers that make the thread repeat its `syscall` instruction for the next buffer.
     fn next_call(&self) -> user_regs_struct {
         let buffer = self.rest.front().cloned().unwrap_or_default();
         let kept_flags = (libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT | libc::MSG_MORE) as u64;
@@ -215,7 +215,7 @@ impl ShortWrite {
 unsafe fn get<T>(request: libc::c_long, thread: Pid) -> io::Result<T> {
     let mut value = MaybeUninit::<T>::zeroed();
     let thread = libc::c_long::from(thread.as_raw());
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `request` fills a `T`.
     unsafe {
         Errno::result(libc::syscall(libc::SYS_ptrace, request, thread, 0usize, value.as_mut_ptr()))?;
         Ok(value.assume_init())

@@ -1,4 +1,4 @@
-//! Both sides of the socket on which a drone has a guard stop its backend, to capture the backend's files.
+//! Both sides of the socket through which a drone asks a guard to stop its backend for a capture.
 //!
 //! ```text
 //!   drone ── connects ──▶ guard
@@ -8,8 +8,8 @@
 //!         ◀── whether the stop has lasted until now, once the backend goes on ──
 //! ```
 //!
-//! Neither side needs the other to end a stop. The guard does so when the connection ends, and after [`STOP_MAX`]. The drone does so
-//! if the guard stays silent. The guard has a thread for this, so that a stop never delays a deadline.
+//! Either side can end a stop alone: the guard on disconnect or after [`STOP_MAX`], and the drone if the
+//! guard stays silent. The guard serves stops on a separate thread, so that a stop never delays a deadline.
 //!
 //! On a second socket the guard sends only the first line, and stops nothing. A drone needs that line to find
 //! the backend's processes, and to tell from them whether a capture can do without a stop.
@@ -31,21 +31,21 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The longest stop, from the moment at which the guard begins it.
+/// The time limit of a stop, from the moment at which the guard begins it.
 pub const STOP_MAX: Duration = Duration::from_secs(2);
-/// How much longer the drone waits for the guard.
+/// How long the drone waits for the guard, beyond the stop itself.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
 const FREEZER_SOCKET: &str = "freezer.sock";
 
-/// The guard's side. Connections wait until it serves them.
+/// The guard's side. Connections queue until [`Self::serve`] is called.
 pub(crate) struct StopSocket {
     stops: UnixListener,
     queries: UnixListener,
 }
 
 impl StopSocket {
-    /// Returns `None` unless the backend has files. Without the socket they are saved only at its end, and the drone reports that.
+    /// Binds the sockets if the backend has files. On failure, the files are saved only at its end.
     pub(crate) fn bind(arm: &Arm) -> Option<Self> {
         let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
         bind(dir, SOCKET)
@@ -54,7 +54,7 @@ impl StopSocket {
             .ok()
     }
 
-    /// This process must not fork afterwards.
+    /// Serves stops on a new thread. This process must not fork afterwards.
     pub(crate) fn serve(self, freezer: Freezer) {
         let serve = move || {
             let mut writes = ShortWrites::default();
@@ -69,7 +69,7 @@ impl StopSocket {
         }
     }
 
-    /// Fails if no connection can be accepted. The drone learns of a later failure when its connection ends.
+    /// Serves one connection. Fails only if polling or accepting fails; other errors just disconnect.
     fn serve_next(&self, freezer: &Freezer, writes: &mut ShortWrites) -> io::Result<()> {
         let mut polled = [self.stops.as_raw_fd(), self.queries.as_raw_fd()].map(|fd| libc::pollfd {
             fd,
@@ -96,7 +96,7 @@ impl StopSocket {
     }
 }
 
-/// Held by whichever thread is stopping processes, so that no other thread continues them.
+/// Takes the lock that a thread holds while it stops processes, so that no other thread resumes them.
 pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
     static STOPPING: Mutex<()> = Mutex::new(());
     STOPPING.lock().unwrap_or_else(PoisonError::into_inner)
@@ -105,7 +105,7 @@ pub(crate) fn exclude_stops() -> MutexGuard<'static, ()> {
 fn stop_for(mut drone: UnixStream, freezer: &Freezer, writes: &mut ShortWrites) -> io::Result<()> {
     check_peer(&drone)?;
     let _stopping = exclude_stops();
-    // It never blocks while the backend is stopped, but for the one read with a timeout.
+    // Never block while the backend is stopped, except in the one read with a timeout.
     drone.set_nonblocking(true)?;
     drone.write_all(&line(freezer)?)?;
     let until = Instant::now() + STOP_MAX;
@@ -121,7 +121,7 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer, writes: &mut ShortWrites) 
     drone.write_all(&line(&has_lasted)?)
 }
 
-/// The drone's side, for one backend.
+/// The drone's client for stopping one backend.
 #[derive(Debug)]
 pub struct Stopper {
     dir: PathBuf,
@@ -129,17 +129,17 @@ pub struct Stopper {
 }
 
 impl Stopper {
-    /// For the backend whose guard has its sockets in `dir`.
+    /// Creates a stopper for the backend whose guard has its sockets in `dir`.
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, freezer: OnceLock::new() }
     }
 
-    /// Whether a direct write, which no stop holds up, may be in flight. True if unknown. Blocks.
+    /// Returns true unless it is certain that no direct write, which outlasts a stop, is in flight. Blocks.
     pub fn may_write_directly(&self) -> bool {
         self.freezer().and_then(Freezer::may_write_directly).unwrap_or(true)
     }
 
-    /// The inode numbers of the files that the backend has mapped shared, if they can be told. It blocks.
+    /// Returns the inode numbers of the backend's shared file mappings, or `None` if unknown. Blocks.
     pub fn mapped(&self) -> Option<BTreeSet<u64>> {
         self.freezer().and_then(Freezer::mapped).ok()
     }
@@ -156,15 +156,13 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // An empty path has the kernel choose an address. For a peer without one, a guard of 0.7 prolongs the
-        // stop to list the mapped files in its `Ok`.
+        // Autobind an address. For a peer without one, a guard of 0.7 prolongs the stop to list mapped files.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))
     }
 
-    /// Runs `work` while the backend is stopped, and fails unless the stop has outlasted it. `work` gets the
-    /// time by which it must be done. It blocks.
+    /// Stops the backend and runs `work` with its deadline. Fails if the stop ended first. Blocks.
     pub fn while_stopped(&self, work: impl FnOnce(Instant)) -> io::Result<()> {
         let mut guard = self.connect(SOCKET)?;
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
@@ -174,7 +172,7 @@ impl Stopper {
             Err(problem) => Ok(Err(problem)),
             Ok(_) => {
                 work(until);
-                // After its timeout the guard has hung up, but its last line is still unread.
+                // Ignore errors: a guard that timed out has hung up, but its last line is still unread.
                 let _ = guard.get_mut().write_all(&[1]);
                 let has_lasted: bool = receive(&mut guard, GUARD_TIMEOUT)?;
                 Ok(has_lasted

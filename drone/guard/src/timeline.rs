@@ -1,19 +1,15 @@
-//! When a guard asks its backend to end, and when it kills. Pure; times are milliseconds of `CLOCK_BOOTTIME`.
+//! Decides when a guard sends SIGTERM and SIGKILL. No IO; times are milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::{EndNow, Update};
 use holdfast_types::planted::{Bug, planted};
 
-/// What the guard has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimelineStep {
-    /// Nothing yet.
     Wait,
-    /// SIGTERM.
     Term {
-        /// Because of the soft deadline, not because the drone said so.
+        /// True if the soft deadline has passed, and false if the drone requested the end.
         by_deadline: bool,
     },
-    /// SIGKILL.
     Kill,
 }
 
@@ -24,7 +20,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// The soft deadline has passed. Otherwise the drone requested the end, and renews the key meanwhile.
+        /// True if the soft deadline has passed. Otherwise the drone asked for the end, and keeps renewing.
         by_deadline: bool,
     },
     Killing {
@@ -40,7 +36,6 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// From the arming message.
     pub fn new(update: Update) -> Self {
         let mut timeline =
             Self { soft_at: update.soft_boot_ms, hard_at: update.hard_boot_ms, phase: Phase::Running };
@@ -51,7 +46,7 @@ impl Timeline {
         timeline
     }
 
-    /// The drone has spoken. Deadlines only grow, and only before the soft one has passed.
+    /// Applies a drone's update. Deadlines only grow, and only before the soft one has passed.
     pub fn update(&mut self, update: Update) {
         let is_frozen = planted(Bug::GraceIgnoresRenewals) && self.is_ending_softly();
         if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) && !is_frozen {
@@ -62,13 +57,13 @@ impl Timeline {
             (Some(EndNow::Soft { kill_boot_ms }), Phase::Running) => {
                 self.phase = Phase::Ending { sent: false, kill_at: kill_boot_ms, by_deadline: false };
             }
-            // Also if it is asked for again: the kill may have had no effect.
+            // Kill again on a repeated request, since the first kill may have had no effect.
             (Some(EndNow::Hard), _) => self.phase = Phase::Killing { sent: false },
             _ => {}
         }
     }
 
-    /// What is due now; each step is answered once.
+    /// Returns the step that is due at `now`. Each step is returned only once.
     pub fn due(&mut self, now: i64) -> TimelineStep {
         match self.phase {
             Phase::Running | Phase::Ending { .. } if now >= self.hard_at => self.kill(),
@@ -86,7 +81,7 @@ impl Timeline {
         }
     }
 
-    /// When [`Timeline::due`] next has something to say; none once the kill was ordered.
+    /// Returns when [`Timeline::due`] should be called next, or `None` once the kill was ordered.
     pub fn next_wake(&self) -> Option<i64> {
         match self.phase {
             Phase::Running => Some(self.soft_at.min(self.hard_at)),
@@ -96,23 +91,22 @@ impl Timeline {
         }
     }
 
-    /// Whether an end with a grace period has begun, and has not run out.
+    /// Returns true during the grace period between SIGTERM and SIGKILL.
     pub fn is_ending_softly(&self) -> bool {
         matches!(self.phase, Phase::Ending { .. })
     }
 
-    /// Whether the backend may be started now.
     pub fn may_start(&self, now: i64) -> bool {
         let is_in_time = now < self.soft_at && now < self.hard_at;
         self.phase == Phase::Running && (is_in_time || planted(Bug::GuardStartsLate))
     }
 
-    /// The latest moment at which anything may be alive, as far as is known by now.
+    /// Returns the current hard deadline.
     pub fn hard_at(&self) -> i64 {
         self.hard_at
     }
 
-    /// From when on it may not, whatever comes.
+    /// Returns the time from which the backend must not be started.
     pub fn start_before(&self) -> i64 {
         self.soft_at.min(self.hard_at)
     }

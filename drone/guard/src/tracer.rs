@@ -12,23 +12,22 @@ const OPTIONS: i32 = libc::PTRACE_O_EXITKILL
     | libc::PTRACE_O_TRACEVFORK
     | libc::PTRACE_O_TRACECLONE;
 
-/// Makes a ptrace request whose data is an integer.
 pub(crate) fn request(request: libc::c_long, pid: Pid, data: i32) -> io::Result<()> {
     let (pid, data) = (libc::c_long::from(pid.as_raw()), libc::c_long::from(data));
-    // SAFETY: the callers' requests take integers alone.
+    // SAFETY: the callers' requests take only integers.
     Errno::result(unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0usize, data) })?;
     Ok(())
 }
 
-/// Traces a child of this process, and all that it starts.
+/// Traces a child of this process, and all its future descendants.
 pub(crate) fn seize(child: Pid) -> io::Result<()> {
     request(libc::PTRACE_SEIZE.into(), child, OPTIONS)
 }
 
-/// Tries whether this process, which must have a single thread, may trace its children.
+/// Tests whether this process, which must have a single thread, may trace its children.
 pub(crate) fn probe() -> io::Result<()> {
     let (mut wait, go) = io::pipe()?;
-    // SAFETY: a guard has one thread, so the child may do everything the parent may.
+    // SAFETY: the guard has one thread, so the child is not limited to async-signal-safe calls.
     let ForkResult::Parent { child } = unsafe { fork() }? else {
         drop(go);
         let _ = wait.read(&mut [0]);
@@ -40,13 +39,13 @@ pub(crate) fn probe() -> io::Result<()> {
     seized
 }
 
-/// Lets a stopped tracee do what it would do without a tracer. `status` is that of `waitpid`.
+/// Resumes a stopped tracee as if it were not traced. `status` comes from `waitpid`.
 pub(crate) fn resume(tracee: Pid, status: i32) {
     let signal = libc::WSTOPSIG(status);
-    // It fails only if the tracee was killed meanwhile.
+    // These requests fail only if the tracee was killed meanwhile.
     let _ = match status >> 16 {
         0 => request(libc::PTRACE_CONT.into(), tracee, signal),
-        // Job control: it stays stopped until SIGCONT.
+        // On a job-control stop, leave the tracee stopped until SIGCONT.
         libc::PTRACE_EVENT_STOP if signal != libc::SIGTRAP => request(libc::PTRACE_LISTEN.into(), tracee, 0),
         _ => request(libc::PTRACE_CONT.into(), tracee, 0),
     };

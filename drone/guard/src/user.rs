@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Numbers of a user and its groups.
+/// The numeric ids of a user and its groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
     uid: Uid,
@@ -33,7 +33,7 @@ impl Credentials {
         };
         let uid = match &known {
             Some(known) => known.uid,
-            // A number needs no name.
+            // A numeric id needs no entry in the user database.
             None => Uid::from_raw(user.parse().map_err(|_| unknown("user"))?),
         };
         let gid = match (group, &known) {
@@ -51,27 +51,25 @@ impl Credentials {
         Ok(Self { uid, gid, groups })
     }
 
-    /// Gives it the backend's own directory.
+    /// Makes this user the owner of the backend's own directory.
     pub(crate) fn own(&self, work: &Path) -> io::Result<()> {
         std::os::unix::fs::chown(work, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
     }
 
-    /// The number of the user.
     pub fn uid(&self) -> u32 {
         self.uid.as_raw()
     }
 
-    /// The number of its primary group.
     pub fn gid(&self) -> u32 {
         self.gid.as_raw()
     }
 
-    /// `UID:GID`.
+    /// Formats the ids as `UID:GID`.
     pub fn numbers(&self) -> String {
         format!("{}:{}", self.uid, self.gid)
     }
 
-    /// Makes it the owner of a directory, unless it can write there already.
+    /// Makes this user the owner of `directory`, unless the user can already write to it.
     pub fn let_write(&self, directory: impl AsFd) -> nix::Result<()> {
         let found = fstat(&directory)?;
         let bit = if self.groups.contains(&found.st_gid) { libc::S_IWGRP } else { libc::S_IWOTH };
@@ -81,7 +79,7 @@ impl Credentials {
         fchownat(directory, "", Some(self.uid), Some(self.gid), AtFlags::AT_EMPTY_PATH)
     }
 
-    /// Revokes this user's permissions on a directory. If it is the owner, our own user takes over.
+    /// Revokes this user's permissions on `directory`, taking over its ownership if needed.
     pub fn keep_out(&self, directory: &Path) -> io::Result<()> {
         let found = directory.metadata()?;
         if found.uid() == self.uid.as_raw() {
@@ -95,9 +93,9 @@ impl Credentials {
         std::fs::set_permissions(directory, PermissionsExt::from_mode(found.mode() & !bits))
     }
 
-    /// Becomes this user for good, which clears the parent-death signal. Async-signal-safe.
+    /// Switches to this user permanently, which clears the parent-death signal. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        // SAFETY: a valid array of its length, and integers.
+        // SAFETY: `groups` is valid for its length, and the other arguments are integers.
         let failed = unsafe {
             libc::setgroups(self.groups.len(), self.groups.as_ptr()) != 0
                 || libc::setgid(self.gid.as_raw()) != 0

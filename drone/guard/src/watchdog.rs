@@ -1,6 +1,5 @@
-//! A watchdog: a process that the guard forks where no PID namespace dies with the guard. It does nothing while the guard lives
-//! and the hard deadline is ahead, and kills the backend when either ends. If it is stopped, the kernel continues it at the
-//! deadline.
+//! The watchdog, which the guard forks if it has no PID namespace. It kills the backend when the guard dies
+//! or the hard deadline passes. If the watchdog is stopped, a kernel timer resumes it at the deadline.
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
@@ -18,36 +17,33 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
-/// Longest time for an answer of the engine, in milliseconds.
 const ENGINE_MS_MAX: i64 = 2_000;
-/// When a watchdog locks its memory, in milliseconds after its start. Earlier, that would take the CPU from the starting command.
+/// The delay before a watchdog locks its memory, so that it takes no CPU from the starting command.
 const LOCK_AFTER_MS: i32 = 20;
-/// Time between two requests for a container's removal.
 const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a container's watchdog is called in the list of processes.
+/// The process name of a container's watchdog.
 pub const WATCHDOG_NAME: &CStr = c"holdfast-deputy";
 
-/// The name of a watchdog of `holdfast run` that is the last to hold the deadline. Whoever kills or stops every "holdfast" by name,
-/// command line or session must miss it.
+/// The process name of `holdfast run`'s watchdog, chosen so that `pkill holdfast` misses it.
 pub(crate) const DISGUISED_NAME: &CStr = c"lease-watchdog";
 
-/// Forks a watchdog that calls `end` when its time has come. This process must have a single thread.
+/// Forks a watchdog that calls `end` at the deadline or the guard's death. The caller must have one thread.
 pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) -> io::Result<Pid> {
     let guard = processes::handle(Pid::this().as_raw())?;
     let guard = guard.ok_or_else(|| io::Error::other("this process is not there"))?;
-    // SAFETY: a guard has one thread, so the child may do everything the parent may.
+    // SAFETY: the guard has one thread, so the child is not limited to async-signal-safe calls.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => Ok(child),
         ForkResult::Child => {
             holdfast_logging::forked();
             let _ = prctl::set_name(name);
             if name == DISGUISED_NAME {
-                // Without either it still holds the deadline.
+                // The disguise is best effort: the watchdog enforces the deadline without it.
                 let _ = (nix::unistd::setsid(), processes::retitle(name.to_bytes()));
             }
             detach();
-            // If it cannot wait it kills now: a backend without a watchdog must not run.
+            // Kill at once if waiting fails, since a backend must not run without a watchdog.
             if let Err(e) = wait(&guard, deadline) {
                 log_line(&format!("the watchdog cannot wait: {e}"));
             }
@@ -57,12 +53,11 @@ pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) 
     }
 }
 
-/// Waits until the guard has ended, or the deadline has come.
 fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
     let (timer, continued) = (BootTimer::new()?, Alarm::new(Signal::SIGCONT)?);
     let mut lock_after_ms = Some(LOCK_AFTER_MS);
     loop {
-        // A deadline that was put off is found out at the earlier one; the timer wakes us then.
+        // Reread the deadline after each wake-up, since it may have been extended.
         let hard_boot_ms = deadline.get();
         continued.set(Some(hard_boot_ms))?;
         if boot_ms() >= hard_boot_ms {
@@ -74,24 +69,23 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
             return Ok(());
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
-            // No kernel timer backs the watchdog up. This also keeps the guard's code, the same, in memory.
+            // No kernel timer backs up the watchdog, so lock its pages, which it shares with the guard.
             precedence::stay_in_memory();
         }
     }
 }
 
-/// What the watchdog of a container does when its time has come.
+/// Kills a container from its watchdog, and returns once no process is left.
 pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline) {
-    // The hunt reads all of `/proc` before it kills, which takes seconds on a busy machine with many processes.
+    // Kill init first: the hunt scans all of `/proc`, which takes seconds on a busy machine.
     let init = deadline.container_init().and_then(|pid| Init::open(&target.id, pid).ok()?);
     if let Some(init) = &init {
-        // If this fails, the hunt tries again.
         let _ = init.signal(libc::SIGKILL);
     }
     let remains = Remains::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
     loop {
         Hunt::run(|| remains.look());
-        // What the engine says runs, and was never seen here, the engine alone can end.
+        // Only the engine can end a running container whose processes are invisible here.
         if remains.were_seen() || !says_running(target) {
             return;
         }
@@ -103,7 +97,7 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
     }
 }
 
-/// Whether the engine says that the container runs. One that does not answer says nothing.
+/// Returns true if the engine reports the container as running, and false if it does not respond.
 fn says_running(target: &ContainerTarget) -> bool {
     let path = format!("/containers/{}/json", target.id);
     match engine::ask(&target.engine, "GET", &path, ENGINE_MS_MAX) {

@@ -103,7 +103,6 @@ impl Catalog {
         Ok(items.iter().filter_map(Item::extent).collect())
     }
 
-    /// Replaces or removes all items of an inode.
     pub fn set(&mut self, id: SavedId, record: Option<Record>) -> Result<()> {
         let mut new = record.into_iter().flat_map(|record| record.into_items(id)).peekable();
         let mut at = first_key(id);

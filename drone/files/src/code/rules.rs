@@ -16,7 +16,6 @@ pub(super) enum Inclusion {
     LeftOutByDefault,
 }
 
-/// The patterns of one `.holdfastignore`.
 pub(super) struct IgnoreFile {
     /// The ignore file's directory, relative to the code's root like all paths in this module.
     dir: PathBuf,

@@ -61,7 +61,7 @@ impl GenerationIndex {
         RunStamp { generation: last.saturating_add(1), clock_ms: self.clock_ms }
     }
 
-    /// Adds a generation, and drops those that have expired.
+    /// Adds a generation, and drops the expired generations.
     pub fn push(&mut self, new: BackupGeneration) {
         if let Some(last) = self.generations.last_mut() {
             last.superseded_ms = Some(self.clock_ms);

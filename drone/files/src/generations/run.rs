@@ -260,8 +260,7 @@ impl<'a> BackupRun<'a> {
         Ok(())
     }
 
-    /// Checks the backups of the controllers. Returns the damaged ones, and removes them from their
-    /// generations.
+    /// Checks the controllers' backups. Removes damaged ones from their generations, and returns them.
     async fn check_controllers(&mut self) -> Result<Vec<u64>> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();

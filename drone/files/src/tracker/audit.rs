@@ -10,10 +10,9 @@ use crate::cut::Cutter;
 use crate::error::Result;
 use crate::tree::Kind;
 
-/// So much of a file is compared at a time.
 const WINDOW_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
-/// Where an audit goes on.
+/// The position at which an audit resumes.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AuditCursor {
     id: Id,
@@ -21,9 +20,8 @@ pub(crate) struct AuditCursor {
 }
 
 impl Tracker {
-    /// Audits one inode or file window; contents only if `catalog` is the base. Returns `None` at the end.
-    ///
-    /// Skips what cannot be read, which a save reports if it has changed.
+    /// Audits one inode or file window, and returns the next cursor, or `None` at the end. Compares content
+    /// only if given the base's `catalog`. Skips unreadable entries, which a save reports if they change.
     pub fn audit(
         &mut self,
         dirs: &mut Dirs,
@@ -62,7 +60,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// An event follows its change, so a recent change may still get one.
+    /// Counts a stamp that changed without an event as missed, unless its event may still arrive.
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();
@@ -75,7 +73,7 @@ impl Tracker {
         }
     }
 
-    /// A directory whose stamp has stayed the same must have the same names.
+    /// Checks that a directory whose stamp is unchanged still has the same names.
     fn audit_directory(&mut self, dirs: &mut Dirs, id: Id) -> Result<()> {
         let Lookup::Open(fd) = dirs.open(&self.mirror, id)? else { return Ok(()) };
         let failed = |error| self.failed(id, error);
@@ -114,14 +112,14 @@ impl Tracker {
         Ok(())
     }
 
-    /// Whether the base has this file's content, by all that the tracker knows.
+    /// Returns true if the tracker assumes that the base has this file's current content.
     pub fn is_believed_saved(&self, id: Id) -> bool {
         let changes = &self.changes;
         self.mirror[id].kind() == Kind::File
             && ![&changes.unread, &changes.doubtful, &changes.captured].iter().any(|set| set.contains(&id))
     }
 
-    /// Returns the position of the next window, if there is one.
+    /// Compares one window of a file with the catalog. Returns the next window's position, if any.
     fn audit_content(
         &mut self,
         dirs: &mut Dirs,

@@ -1,16 +1,16 @@
 //! Waits for a file's direct writes, which move its stamp when they begin and may land much later.
 //!
-//! Linux has no call for that: `fsync` ignores writes in flight, and `fallocate` and `ftruncate` set the
-//! file's times. But two calls that work on a pair of files lock both and wait for their direct I/O
-//! (`inode_dio_wait`) before they look at any block. The other file is made so that they find nothing to do:
+//! Linux has no call for this: `fsync` ignores writes in flight, and `fallocate` and `ftruncate` set the
+//! file's times. However, two ioctls on a pair of files lock both and wait for their direct I/O
+//! (`inode_dio_wait`) before they touch any block. The second file is prepared so that they do nothing:
 //!
 //! | on | the call | the other file | the result |
 //! | --- | --- | --- | --- |
 //! | ext4 | exchange blocks | has none | nothing was exchanged |
 //! | XFS | share equal blocks | has another first byte | the files differ |
 //!
-//! Only these results count. An invalid argument would prove nothing, since kernels differ in whether they
-//! reject it before or after the wait.
+//! Only these results count as success. `EINVAL` would prove nothing, since kernels differ in whether they
+//! validate arguments before or after the wait.
 //!
 //! A write holds the file's lock from before it moves the stamp until it counts as in flight. So after the
 //! wait, each write has either landed or will still move the stamp, like one that is queued in an io_uring.
@@ -30,24 +30,23 @@ const XFS: u32 = 0x5846_5342;
 /// XFS compares only whole blocks or whole files. This is its largest block size.
 const SCRATCH_BYTES_MAX: u64 = 64 << 10;
 
-/// The waits of one tracker.
 #[derive(Default)]
 pub(super) struct DirectWrites {
-    /// Why the last wait for a large file has failed.
+    /// The error of the last wait for a large file, if it failed.
     pub failure: Cell<Option<ErrorKind>>,
 }
 
 impl DirectWrites {
-    /// Returns once every write that has moved the file's stamp has landed, and fails if that cannot be
+    /// Waits until every write that has moved the file's stamp has landed, or fails if that cannot be
     /// ensured. `dir` is the tracked directory. New writes to the file block meanwhile.
     pub fn wait(&self, file: &File, dir: &Path) -> io::Result<()> {
-        // ext4 logs an error for each attempt.
+        // Don't retry an unsupported call: ext4 logs an error for each attempt.
         if self.failure.get() == Some(ErrorKind::Unsupported) {
             return Err(ErrorKind::Unsupported.into());
         }
         let stamp = Stamp::of(&rustix::fs::fstat(file)?).ok_or(ErrorKind::InvalidInput)?;
         let len = stamp.node.size.min(SCRATCH_BYTES_MAX);
-        // A program cannot be started while it is open for writing, and this one may just have been built.
+        // On ext4 the wait opens the file for writing, which would make a freshly built program fail to exec.
         let is_new_program = stamp.node.mode & 0o111 != 0 && !stamp.is_past();
         let result = match rustix::fs::fstatfs(file)?.f_type as u32 {
             // A write that lands in an empty file changes its size, which is a part of the stamp.
@@ -57,7 +56,7 @@ impl DirectWrites {
             XFS => share_no_blocks(file, &scratch_beside(dir, len)?, len),
             _ => Err(ErrorKind::Unsupported.into()),
         };
-        // A small file may be refused just because its inode holds its data.
+        // Record failures only for large files: a small one may fail just because its data is inline.
         if len == SCRATCH_BYTES_MAX {
             self.failure.set(result.as_ref().err().map(io::Error::kind));
         }
@@ -65,7 +64,7 @@ impl DirectWrites {
     }
 }
 
-/// A file without a name that is one hole. Inside `dir` it would raise events.
+/// Creates an unnamed sparse file beside `dir`. Inside `dir` it would raise inotify events.
 fn scratch_beside(dir: &Path, len: u64) -> io::Result<File> {
     let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     let scratch = File::from(rustix::fs::open(dir.parent().unwrap_or(dir), flags, Mode::empty())?);
@@ -85,7 +84,7 @@ struct MoveExtent {
     moved_blocks: u64,
 }
 
-/// Defragments the scratch file. The kernel skips its hole, and so never gets to the blocks of `file`.
+/// Defragments `scratch` with `file` as the donor. `scratch` is a hole, so no block is exchanged.
 fn exchange_no_blocks(file: &File, scratch: &File) -> io::Result<()> {
     const EXT4_IOC_MOVE_EXT: u32 = 0xC028_660F;
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -96,7 +95,7 @@ fn exchange_no_blocks(file: &File, scratch: &File) -> io::Result<()> {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    // This is how older kernels report the hole.
+    // Older kernels report the hole as `ENODATA`.
     if error.raw_os_error() == Some(libc::ENODATA) { Ok(()) } else { Err(error) }
 }
 
@@ -115,7 +114,7 @@ struct DedupeRange {
     padding: u32,
 }
 
-/// Deduplicates the scratch file against `file`, which is only read.
+/// Deduplicates `scratch` against `file`. Their first bytes differ, so no block is shared.
 fn share_no_blocks(file: &File, scratch: &File, len: u64) -> io::Result<()> {
     const FIDEDUPERANGE: u32 = 0xC018_9436;
     const FILE_DEDUPE_RANGE_DIFFERS: i32 = 1;

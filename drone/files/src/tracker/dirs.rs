@@ -7,12 +7,12 @@ use rustix::io::Errno;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-/// Whether an error says that a name no longer stands for what it did.
+/// Returns true if `error` means that a name was removed or replaced.
 pub(super) fn is_stale(error: Errno) -> bool {
     matches!(error, Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NXIO)
 }
 
-/// The root, and the directory that was opened last. It must not be kept between passes, since it pins them.
+/// Caches descriptors of the root and the last opened directory. Drop it between passes, as it pins them.
 pub(crate) struct Dirs {
     path: PathBuf,
     root: OwnedFd,
@@ -21,9 +21,9 @@ pub(crate) struct Dirs {
 
 pub(super) enum Lookup<'a> {
     Open(BorrowedFd<'a>),
-    /// This directory on the way no longer has its name.
+    /// This directory on the path was renamed or removed.
     Moved(Id),
-    /// The mirror has no way from the root.
+    /// The mirror has no path from the root to the directory.
     Orphaned,
 }
 
@@ -37,7 +37,7 @@ impl Dirs {
         self.root.as_fd()
     }
 
-    /// Must be called when the mirror's names have changed, unless only by new inodes.
+    /// Clears the cache. Call this after a known inode's name has changed in the mirror.
     pub(super) fn forget(&mut self) {
         self.last = None;
     }

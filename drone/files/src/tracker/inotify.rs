@@ -1,4 +1,4 @@
-//! One inotify instance, whose watches stand for the inodes of a mirror.
+//! An inotify instance whose watches map to the inodes of a mirror.
 
 use super::mirror::Id;
 use super::pool::WatchPool;
@@ -11,11 +11,10 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 const EVENTS_BYTES: usize = 16 << 10;
 
 pub(super) enum Event<'a> {
-    /// An entry of a directory has come or gone.
+    /// An entry was added to or removed from a directory.
     Name(Id, &'a [u8]),
-    /// The watch has ended, by its one event or by the end of its inode.
+    /// The watch has ended, because it fired or its inode was deleted.
     Unwatched(Id),
-    /// Events were lost.
     Overflow,
 }
 
@@ -29,7 +28,7 @@ pub(super) enum Refusal {
 pub(super) struct Inotify {
     fd: OwnedFd,
     ids: HashMap<i32, Id>,
-    /// By id. 0 stands for none.
+    /// The watch descriptor for each [`Id`], or 0 if it has none.
     watches: Vec<i32>,
     common_flags: WatchFlags,
     pool: WatchPool,
@@ -49,7 +48,6 @@ impl Inotify {
         self.watches.get(id as usize).is_some_and(|&watch| watch != 0)
     }
 
-    /// Watches the inode that `fd` refers to, unless `id` has a watch.
     pub fn add(&mut self, id: Id, fd: BorrowedFd<'_>, mut events: WatchFlags) -> Result<(), Refusal> {
         if self.has(id) {
             return Ok(());
@@ -57,7 +55,7 @@ impl Inotify {
         if !self.pool.take_watch() {
             return Err(Refusal::Limit);
         }
-        // The inode may still have a one-shot watch that has fired, and that the kernel is about to remove.
+        // `MASK_CREATE` avoids reusing a one-shot watch that has fired, which the kernel is about to remove.
         events |= WatchFlags::MASK_CREATE | self.common_flags;
         let added = inotify::add_watch(&self.fd, format!("/proc/self/fd/{}", fd.as_raw_fd()), events);
         let watch = added.map_err(|error| {
@@ -72,7 +70,7 @@ impl Inotify {
 
     pub fn remove(&mut self, id: Id) {
         if let Some(&watch) = self.watches.get(id as usize).filter(|&&watch| watch != 0) {
-            // It fails if the watch has ended by itself.
+            // Ignore the error: the watch may already have ended.
             let _ = inotify::remove_watch(&self.fd, watch);
             self.ids.remove(&watch);
             self.watches[id as usize] = 0;
@@ -80,7 +78,7 @@ impl Inotify {
         }
     }
 
-    /// Reads the events that are queued, and no more than so many that arrive meanwhile.
+    /// Reads all queued events, and a bounded number of events that arrive meanwhile.
     pub fn drain(&mut self, mut each: impl FnMut(Event<'_>)) {
         let queued = rustix::io::ioctl_fionread(&self.fd).unwrap_or(u64::MAX);
         let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];

@@ -1,4 +1,4 @@
-//! Proves that the mirror was the directory at one instant, although the writers run.
+//! Proves that the mirror matched the directory at one instant, although the writers keep running.
 //!
 //! The mirror's stamps were read one after the other. If every change from then on moves a stamp, and a
 //! second refresh finds that none has moved, then all of them were current when that refresh began.
@@ -13,8 +13,8 @@ use crate::tree::Kind;
 use holdfast_types::files::WATCHED_ENTRIES_MIN;
 
 impl Tracker {
-    /// Makes sure that any system call that changes an inode from now on moves its stamp. Returns false if
-    /// that takes more than a tick, or if the mirror is out of date already.
+    /// Ensures that any later system call that changes an inode moves its stamp. Returns false if that would
+    /// take more than a clock tick, or if the mirror is already stale.
     pub fn settle_stamps(&mut self, pace: Pace<'_>) -> Result<bool> {
         if !self.is_complete() {
             return Ok(false);
@@ -27,26 +27,25 @@ impl Tracker {
             stamp.outlast();
             !stamp.is_fresh()
         });
-        // A directory that was listed within the tick of its stamp may have other names by now.
+        // Refresh again: a directory listed in the same tick as its stamp may have changed unnoticed.
         Ok(are_old && self.is_current(pace)?)
     }
 
-    /// Refreshes the mirror, and returns whether that has found nothing new.
+    /// Refreshes the mirror, and returns true if nothing has changed.
     pub fn is_current(&mut self, pace: Pace<'_>) -> Result<bool> {
         let moves = self.moves();
         let is_current =
             self.finish_renames()? && self.refresh(Purpose::Update, pace)? && self.moves() == moves;
-        // Only a stop tries to watch the last few candidates, and there may never be another stop.
+        // Clear the shortage here too: only a stop watches the last few candidates, and none may follow.
         if is_current && !self.is_refused && (self.candidates.len() as u64) < WATCHED_ENTRIES_MIN {
             self.shortage = None;
         }
         Ok(is_current)
     }
 
-    /// Waits for renames of which the mirror may have only half. Returns false if a directory has moved.
+    /// Waits for renames that the mirror may have seen only half of. Returns false if a directory moved.
     ///
-    /// A rename queues its two events after it has taken effect, but before it unlocks its directories. A
-    /// listing waits for that lock.
+    /// A rename queues its two events before it unlocks its directories, and a listing waits for that lock.
     fn finish_renames(&mut self) -> Result<bool> {
         if self.renamed_in.is_empty() {
             return Ok(true);

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
-/// A position in a mirror. It is used again after its inode has gone.
+/// An inode's index in a mirror. It is reused after the inode is removed.
 pub(crate) type Id = u32;
 pub(crate) const ROOT: Id = 0;
 
@@ -18,15 +18,13 @@ pub(crate) type Name = Arc<[u8]>;
 pub(crate) struct Mirrored {
     pub inode: Inode,
     pub stamp: Stamp,
-    /// Its names with their directories, sorted. A directory has at most one.
+    /// The inode's links as (directory, name), sorted. A directory has at most one.
     pub links: SmallVec<(Id, Name), 1>,
-    /// Its id in the catalog, if it has one yet.
     pub saved_id: Option<SavedId>,
-    /// Of a directory: its names may differ from those in the mirror, and no event will tell.
+    /// True if this directory's names may differ from the mirror's without any event to report it.
     pub needs_listing: bool,
-    /// Of a file: its stamp was no longer fresh during a stop, and has not moved since.
+    /// True if a stop has seen this file's stamp when it was not fresh, and it has not moved since.
     pub is_quiesced: bool,
-    /// Of a file: it is the WAL of a SQLite database.
     pub is_sqlite_log: bool,
 }
 
@@ -54,11 +52,11 @@ pub(crate) struct Mirror {
     children: BTreeMap<(Id, Name), Id>,
     by_inode: HashMap<Inode, Id>,
     targets: HashMap<Id, Box<[u8]>>,
-    /// These have lost their last name. They are kept for a while, since they may only have been renamed.
+    /// Inodes that have lost their last name. They are kept briefly, since they may have been renamed.
     orphans: BTreeSet<Id>,
-    /// Of names and targets.
+    /// The total length of all names and link targets.
     text_bytes: usize,
-    /// Counts the names that directories have been given.
+    /// Counts how often a directory was linked into the mirror.
     pub directory_links: u64,
 }
 
@@ -77,7 +75,7 @@ impl IndexMut<Id> for Mirror {
 }
 
 impl Mirror {
-    /// Its root has still to be found.
+    /// Creates a mirror with a placeholder for the root.
     pub(super) fn new() -> Self {
         Self {
             inodes: vec![Mirrored::new((0, 0), Stamp::none())],
@@ -91,12 +89,11 @@ impl Mirror {
         }
     }
 
-    /// The number of names.
     pub fn entries(&self) -> usize {
         self.children.len()
     }
 
-    /// The number of inodes, with the orphans.
+    /// Returns the number of inodes, including orphans.
     pub(super) fn inode_count(&self) -> usize {
         self.inodes.len() - self.free.len()
     }
@@ -105,24 +102,24 @@ impl Mirror {
         self.text_bytes
     }
 
-    /// Whether it is the root, or has a name, or is an orphan.
+    /// Returns true if `id` is in use: the root, an inode with a name, or an orphan.
     pub(super) fn has(&self, id: Id) -> bool {
         id == ROOT
             || self.orphans.contains(&id)
             || self.inodes.get(id as usize).is_some_and(|it| !it.links.is_empty())
     }
 
-    /// The root and all that has a name, from this id on.
+    /// Iterates over the ids in use from `first` on, excluding orphans.
     pub fn ids_from(&self, first: Id) -> impl Iterator<Item = Id> {
         (first..self.inodes.len() as Id).filter(|&id| id == ROOT || !self[id].links.is_empty())
     }
 
-    /// The same from the root on, with the orphans.
+    /// Iterates over all ids in use, including orphans.
     pub fn all_ids(&self) -> impl Iterator<Item = Id> {
         self.ids_from(ROOT).chain(self.orphans.iter().copied())
     }
 
-    /// An inode of another kind has only taken the number of one that is gone.
+    /// Looks up an inode. A different `kind` means that the inode number was reused.
     pub fn find(&self, inode: Inode, kind: Kind) -> Option<Id> {
         self.by_inode.get(&inode).copied().filter(|&id| self[id].kind() == kind)
     }
@@ -136,7 +133,7 @@ impl Mirror {
         from.take_while(move |((parent, _), _)| *parent == dir).map(|((_, name), id)| (name, *id))
     }
 
-    /// The directories from below the root down to `dir`, or `None` if the root does not lead there.
+    /// Returns the directories from below the root down to `dir`, or `None` if `dir` is unreachable.
     pub fn way_to(&self, mut dir: Id) -> Option<Vec<Id>> {
         let mut way = Vec::new();
         while dir != ROOT {
@@ -147,14 +144,14 @@ impl Mirror {
         Some(way)
     }
 
-    /// One of its paths, which begins with `.`.
+    /// Returns one of the inode's paths, beginning with `.`.
     pub fn path(&self, id: Id) -> Vec<u8> {
         let way = self.way_to(id).unwrap_or_default();
         let names = way.iter().map(|&id| &*self[id].links[0].1);
         std::iter::once(&b"."[..]).chain(names).collect::<Vec<_>>().join(&b'/')
     }
 
-    /// `dir` and the directories below it, each with its distance from `dir`.
+    /// Returns `dir` and all directories below it, each with its depth below `dir`.
     pub fn directories_below(&self, dir: Id) -> Vec<(Id, usize)> {
         let mut found = vec![(dir, 0)];
         let mut next = 0;
@@ -179,7 +176,7 @@ impl Mirror {
         }
     }
 
-    /// The caller must give it a name.
+    /// Adds an inode, which the caller must then link.
     pub(super) fn add(&mut self, inode: Inode, stamp: Stamp) -> Id {
         let new = Mirrored::new(inode, stamp);
         let id = self.free.pop().unwrap_or(self.inodes.len() as Id);
@@ -191,7 +188,7 @@ impl Mirror {
         id
     }
 
-    /// The name must be free. A directory must have no other, and must not be above `dir`.
+    /// Links `id` as the free `name` in `dir`. A directory must have no other name, and not contain `dir`.
     pub(super) fn link(&mut self, dir: Id, name: &Name, id: Id) {
         self.children.insert((dir, name.clone()), id);
         let link = (dir, name.clone());
@@ -202,7 +199,7 @@ impl Mirror {
         self.text_bytes += name.len();
     }
 
-    /// Returns what had the name.
+    /// Removes a name, and returns the inode that had it.
     pub(super) fn unlink(&mut self, dir: Id, name: &Name) -> Option<Id> {
         let link = (dir, name.clone());
         let id = self.children.remove(&link)?;
@@ -220,7 +217,7 @@ impl Mirror {
         self.orphans.first().copied()
     }
 
-    /// Forgets an orphan without children, and returns its id in the catalog.
+    /// Removes an orphan without children, and returns its id in the catalog.
     pub(super) fn remove(&mut self, id: Id) -> Option<SavedId> {
         self.orphans.remove(&id);
         self.set_target(id, b"");

@@ -1,13 +1,13 @@
-//! Finds what has changed in a directory, at a cost that does not depend on what has not.
+//! Detects changes in a directory, at a cost that does not grow with the number of unchanged files.
 //!
-//! A tracker has a [mirror] of the directory's metadata. Each [refresh] compares the *candidates* with the
-//! disk. In a small directory, and without watches, every inode is one. Otherwise an inode is a candidate
-//! unless it has a watch, which ends at its first event. Because that is on the inode, no hard link, bind
-//! mount or renamed directory hides a change. A directory also has a lasting watch that reports its names.
+//! A tracker keeps a [mirror] of the directory's metadata. Each [refresh] compares the *candidates* with the
+//! disk. An inode is a candidate unless it has an inotify watch, which ends at its first event; small
+//! directories use no watches. The watch is on the inode, so no hard link, bind mount or renamed directory
+//! hides a change. A directory also has a permanent watch that reports its names.
 //!
-//! AIO, io_uring and mappings write without an event, but they need the file to be open for writing. So
-//! opening is an event, and a file is left to its watch only if the kernel then grants a read lease on it,
-//! which shows that it has no writer.
+//! AIO, io_uring and mappings write without an event, but need the file to be open for writing. Opening
+//! therefore counts as an event, and a watch is trusted only if the kernel then grants a read lease on the
+//! file, which proves that it has no writer.
 //!
 //! | a file is | if | a capture |
 //! | --- | --- | --- |
@@ -61,39 +61,39 @@ const OPERATIONS_PER_DRAIN: u32 = 128;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Task {
-    /// Find out what a name in a directory stands for.
+    /// Resolve a name in a directory to its inode.
     Name(Id, Name),
     /// Compare an inode with its stamp.
     Visit(Id),
 }
 
-/// Two instances, since a directory's watch also reports its children's events, which would flood `names`.
+/// Two inotify instances, since a directory's watch also reports its children, which would flood `names`.
 struct Watches {
     inodes: Inotify,
     names: Inotify,
 }
 
-/// How the mirror differs from the catalog.
+/// The differences between the mirror and the catalog.
 #[derive(Default)]
 pub(crate) struct Changes {
-    /// Their attributes or names have changed.
+    /// The inodes whose attributes or names have changed.
     pub dirty: BTreeSet<Id>,
     pub removed: Vec<SavedId>,
-    /// Those among them that were the WAL of a SQLite database.
+    /// The `removed` inodes that were the WAL of a SQLite database.
     pub removed_logs: BTreeSet<SavedId>,
-    /// Something of that is more than a directory's modification time.
+    /// True if more than a directory's mtime has changed.
     pub needs_save: bool,
     pub unread: BTreeSet<Id>,
     pub doubtful: BTreeSet<Id>,
-    /// These were read by a capture that is not saved yet.
+    /// The files read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save whose catalog the mirror's saved ids refer to, and which has the content of all other files.
+    /// The save that the mirror's saved ids refer to. It has the content of all files not listed above.
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
 
 impl Changes {
-    /// Whether a capture is needed, whatever the doubtful files hold.
+    /// Returns true if a capture is needed, regardless of the doubtful files.
     pub fn are_any(&self) -> bool {
         self.needs_save || !self.unread.is_empty()
     }
@@ -102,38 +102,35 @@ impl Changes {
 pub(crate) struct Tracker {
     dir: PathBuf,
     exclude: Exclude,
-    /// Absent for a directory that nothing writes to.
+    /// `None` for a directory without writers.
     pool: Option<WatchPool>,
     has_trusted_times: bool,
-    /// Absent until a capture needs to know.
+    /// The cached result of the probe for fine-grained timestamps.
     has_fine_times: Option<bool>,
     direct_writes: DirectWrites,
     pub mirror: Mirror,
     pub changes: Changes,
-    /// Absent unless the directory has equalled the save that it will be compared with first.
+    /// The time at which the directory equalled the save that it will first be compared with, if known.
     baseline: Option<Baseline>,
-    /// Until the mirror is complete, a new inode that the baseline covers is no change.
+    /// True until the mirror is complete. Meanwhile, inodes older than the baseline are not changes.
     is_first_scan: bool,
     watches: Option<Watches>,
     candidates: BTreeSet<Id>,
-    /// For this refresh.
+    /// The tasks of the current refresh.
     tasks: BTreeSet<Task>,
-    /// For the next one.
+    /// The tasks deferred to the next refresh.
     later: BTreeSet<Task>,
-    /// While there are watches: the directories in which a name was found gone, or given to a known inode.
+    /// The directories that may be part of a rename in progress. Only tracked while there are watches.
     renamed_in: BTreeSet<Id>,
-    /// Counts the names that have come or gone in the mirror.
+    /// Counts the names added to or removed from the mirror.
     relinks: u64,
     /// Counts the stamps that were seen to move, and the events about names.
     moves: u64,
     operations: u32,
-    /// Of this refresh.
     purpose: Purpose,
-    /// Too many to poll, at any time since this refresh began.
+    /// True if there were too many candidates to poll at any time during this refresh.
     has_many_candidates: bool,
-    /// Events were lost since this refresh began.
     has_overflowed: bool,
-    /// A watch was refused since this refresh began.
     is_refused: bool,
     shortage: Option<Shortage>,
 }
@@ -167,25 +164,22 @@ impl Tracker {
         }
     }
 
-    /// Forgets everything.
     pub fn restart(&mut self) {
         *self = Self::new(&self.dir, self.exclude.clone(), self.pool.clone());
     }
 
-    /// Takes the directory to equal the last save, as of now. It blocks.
+    /// Records that the directory currently equals the last save. Blocks.
     pub fn set_baseline(&mut self) {
-        // A download changes the root last.
+        // Wait until the root's stamp is old enough to compare. A download changes the root last.
         rustix::fs::stat(&self.dir).ok().as_ref().and_then(Stamp::of).inspect(|stamp| stamp.outlast());
         self.baseline = stamp::has_trusted_times(&self.dir).then(Baseline::now);
         self.is_first_scan = true;
     }
 
-    /// Whether the inode has not changed since the baseline.
     pub fn predates_baseline(&self, id: Id) -> bool {
         self.baseline.is_some_and(|baseline| baseline.covers(&self.mirror[id].stamp))
     }
 
-    /// The mirror is known to be complete.
     pub fn end_first_scan(&mut self) {
         self.is_first_scan = false;
     }
@@ -207,12 +201,12 @@ impl Tracker {
         self.watches.is_some()
     }
 
-    /// Grows whenever the directory is seen to move, even if it ends up as it was.
+    /// Returns a counter that grows with every observed change, even one that is later undone.
     pub fn moves(&self) -> u64 {
         self.moves + self.relinks
     }
 
-    /// An inode's attributes for a save. If it has moved since the refresh, only the next save sees its ACL.
+    /// Returns an inode's attributes for a save. Its ACL is missed if it was renamed since the refresh.
     pub fn node_to_save(&self, dirs: &mut Dirs, id: Id) -> Node {
         let node = self.mirror[id].stamp.node;
         if node.kind == Kind::Symlink || !acl::favours_group(node.mode) {
@@ -229,7 +223,7 @@ impl Tracker {
         disk_error("read", &self.dir, &self.mirror.path(id), error)
     }
 
-    /// Takes an inode's present stamp, and returns whether it has moved.
+    /// Records an inode's current stamp, and returns true if it has changed.
     fn observe(&mut self, id: Id, stamp: Stamp) -> bool {
         let known = std::mem::replace(&mut self.mirror[id].stamp, stamp);
         if known == stamp {
@@ -240,7 +234,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // Before its first listing is complete, a directory's time is all that tells of a deletion.
+            // During the first scan, a directory's mtime is the only evidence of a deletion.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }
@@ -249,7 +243,7 @@ impl Tracker {
         true
     }
 
-    /// Takes an inode that is new to the mirror.
+    /// Records an inode that is new to the mirror.
     fn discover(&mut self, id: Id) {
         let is_saved = self.is_first_scan && self.predates_baseline(id);
         self.candidates.insert(id);
@@ -267,7 +261,7 @@ impl Tracker {
         self.changes.unread.insert(id);
     }
 
-    /// Must be called before each operation.
+    /// Drains the inotify queues periodically. Call this before each operation.
     fn pace(&mut self) {
         self.operations = (self.operations + 1) % OPERATIONS_PER_DRAIN;
         if self.operations == 0 {
@@ -275,7 +269,7 @@ impl Tracker {
         }
     }
 
-    /// Reads the kernel's queues. After an overflow the watches begin again.
+    /// Processes the queued inotify events. An overflow drops all watches and forces a full rescan.
     fn drain(&mut self) {
         let Some(Watches { inodes, names }) = &mut self.watches else { return };
         let mut has_overflowed = false;
@@ -302,7 +296,7 @@ impl Tracker {
         }
     }
 
-    /// Whether an inode may get a watch now. It creates the instances when they are first needed.
+    /// Returns true if a watch may be added. Creates the inotify instances on first use.
     fn may_watch(&mut self) -> bool {
         let is_wanted = self.has_trusted_times
             && (self.is_watched() || self.mirror.entries() as u64 >= WATCHED_ENTRIES_MIN);
@@ -328,7 +322,7 @@ impl Tracker {
         }
     }
 
-    /// Gives an inode its watches, and returns whether it has them all.
+    /// Adds an inode's watches, and returns true if it has all of them.
     fn watch(&mut self, id: Id, fd: BorrowedFd<'_>) -> bool {
         let kind = self.mirror[id].kind();
         let has_all = |it: &Watches| it.inodes.has(id) && (kind != Kind::Directory || it.names.has(id));
@@ -356,7 +350,7 @@ impl Tracker {
         added.is_ok()
     }
 
-    /// Makes an inode a candidate. A file's watch would end anyway when this process opens it.
+    /// Removes an inode's watch and makes it a candidate. Opening a file would end its watch anyway.
     fn unwatch(&mut self, id: Id) {
         self.candidates.insert(id);
         if let Some(watches) = &mut self.watches {

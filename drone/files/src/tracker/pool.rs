@@ -12,13 +12,13 @@ pub struct WatchPool(Arc<PoolCounts>);
 struct PoolCounts {
     instances: AtomicUsize,
     watches: AtomicUsize,
-    /// The directories that have been refused either.
+    /// The number of tracked directories that were refused an instance or a watch.
     short: AtomicUsize,
     missed_changes: AtomicU64,
 }
 
 impl WatchPool {
-    /// The kernel's limits are per user, so this leaves some for systemd and the container engine.
+    /// Sizes the pool below the kernel's per-user limits, leaving room for systemd and container engines.
     pub fn from_kernel_limits() -> Self {
         let limit = |name: &str| {
             let text = std::fs::read_to_string(format!("/proc/sys/fs/inotify/{name}")).unwrap_or_default();
@@ -27,7 +27,7 @@ impl WatchPool {
         Self::new(limit("max_user_instances") / 2, limit("max_user_watches") / 4 * 3)
     }
 
-    /// A watched directory takes two instances, a watch for each inode, and another for each directory.
+    /// Creates a pool. Each tracker takes two instances, a watch per inode, and another per directory.
     pub fn new(instances: usize, watches: usize) -> Self {
         Self(Arc::new(PoolCounts {
             instances: instances.into(),
@@ -36,12 +36,12 @@ impl WatchPool {
         }))
     }
 
-    /// Whether any directory is scanned during its stops for want of watches.
+    /// Returns true if any directory lacks watches, and must be scanned during its stops.
     pub fn is_short(&self) -> bool {
         self.0.short.load(Relaxed) > 0
     }
 
-    /// The changes that only an audit or a final save has found. Each is a bug.
+    /// Returns the number of changes that only an audit or a final save has found. Each is a bug.
     pub fn missed_changes(&self) -> u64 {
         self.0.missed_changes.load(Relaxed)
     }

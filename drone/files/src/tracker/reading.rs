@@ -1,7 +1,7 @@
-//! Opens a tracker's files, and decides whether a read of one stays true for as long as its stamp does.
+//! Opens a tracker's files, and decides whether a read stays valid as long as the stamp is unchanged.
 //!
-//! That needs a stamp that is not fresh, and no write that has begun without being finished. A read lease
-//! shows the latter. If the file is open for writing, each kind of write has to be ruled out:
+//! A read can be trusted if the stamp is not fresh and no write is in progress. A read lease proves the
+//! latter. If the file is open for writing, each kind of write has to be ruled out:
 //!
 //! | the write | why none is left |
 //! | --- | --- |
@@ -32,23 +32,23 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// `libc` lacks it for some targets.
+/// Defined here because `libc` lacks it for some targets.
 const F_SETSIG: libc::c_int = 10;
-/// A read of a file that is in use gives up within this many blocks after the file has changed.
+/// A read of a file in use rechecks the stamp after this many blocks, and aborts if it has moved.
 const BLOCKS_PER_CHECK: usize = 256;
 /// Each writeback waits for the disk, so with more files than this a lease is tried first.
 const WRITEBACKS_MAX: usize = 8;
 
-/// What the writers say during one pass over files that are in use. It asks them each question at most once.
+/// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
 pub(crate) struct Witness<'a> {
-    /// Absent if reading the files again costs less than asking.
+    /// `None` if rereading the files is cheaper than querying the writers.
     writers: Option<&'a dyn Writers>,
     may_write_directly: OnceCell<bool>,
     mapped: OnceCell<Option<BTreeSet<u64>>>,
 }
 
 impl<'a> Witness<'a> {
-    /// The stamps of the files must not be fresh any more, so that an answer holds for all of them.
+    /// Call this only when no file's stamp is fresh, so that one answer holds for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -58,7 +58,7 @@ impl<'a> Witness<'a> {
         self.mapped.get_or_init(|| writers.mapped()).as_ref().is_some_and(|it| !it.contains(&inode_number))
     }
 
-    /// Waits for the direct writes to one of the tracker's files, if there may be any.
+    /// Waits for any direct writes to `file`. Returns true if none can still be in flight.
     fn rules_out_direct_writes(&self, file: &File, tracker: &Tracker) -> bool {
         let Some(writers) = self.writers else { return false };
         !self.may_write_directly.get_or_init(|| writers.may_write_directly())
@@ -67,16 +67,16 @@ impl<'a> Witness<'a> {
     }
 }
 
-/// When a file is opened, which decides how far a read of it can come to be trusted.
+/// The situation in which a file is opened, which determines how far a read can be trusted.
 #[derive(Clone, Copy)]
 pub(crate) enum Moment<'a> {
-    /// Only its present content matters.
+    /// The file is only compared, so the read need not stay valid.
     Compare,
     /// The writers are stopped. A lease cannot disturb them, but a writeback would take too long.
     Stop,
     /// The writers are running. Leases are tried on quiet files, or on all if writebacks would take too long.
     Running { witness: &'a Witness<'a>, are_many: bool },
-    /// They run. Since its stamp has settled, the file was seen unmapped and then write-protected.
+    /// The writers are running. After its stamp settled, the file was found unmapped and write-protected.
     Unmapped { witness: &'a Witness<'a> },
 }
 
@@ -85,18 +85,18 @@ pub(crate) struct OpenFile {
     id: Id,
     file: File,
     is_watched: bool,
-    /// No later refresh checks this read, so it must see a call in progress that sets the stamp at its end.
+    /// Whether to wait for the file's lock after the read, to catch a call that sets the stamp at its end.
     waits_after_read: bool,
-    /// No write goes unnoticed while it is being read, apart from a direct one.
+    /// True if any write during the read moves the stamp, except a direct write.
     pub is_stable: bool,
-    /// Nor afterwards.
+    /// True if any write during or after the read moves the stamp.
     pub is_trusted: bool,
     /// The stamp is not trusted, but might be after a stop.
     pub may_gain_by_stop: bool,
 }
 
 impl OpenFile {
-    /// The first block from this one on that may be no hole.
+    /// Returns the offset of the first block at or after `position` that may contain data.
     pub(super) fn next_data(&self, position: u64) -> Option<u64> {
         match rustix::fs::seek(&self.file, SeekFrom::Data(position)) {
             Ok(data) => Some(data - data % BLOCK_BYTES as u64),
@@ -106,13 +106,13 @@ impl OpenFile {
 }
 
 impl Tracker {
-    /// Waits until the stamps of these files are no longer fresh, if that takes only a tick.
+    /// Waits until the stamps of `ids` are not fresh, if that takes only a clock tick.
     pub fn outlast_stamps(&self, ids: &[Id]) {
         let latest = ids.iter().map(|&id| self.mirror[id].stamp).filter(|stamp| stamp.is_fresh());
         latest.for_each(|stamp| stamp.outlast());
     }
 
-    /// Call during a stop, after a refresh. Returns the files for [`Self::quiesce`], if the stop holds.
+    /// Returns the files to pass to [`Self::quiesce`] if the stop holds. Call in a stop, after a refresh.
     pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
         let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
         ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
@@ -143,7 +143,7 @@ impl Tracker {
         Ok(true)
     }
 
-    /// Returns `None` if the file is no longer where the mirror has it.
+    /// Opens a file and decides how far to trust a read. Returns `None` if it was moved or removed.
     pub fn open_file(&mut self, dirs: &mut Dirs, id: Id, moment: Moment<'_>) -> Result<Option<OpenFile>> {
         self.pace();
         self.unwatch(id);
@@ -192,8 +192,8 @@ impl Tracker {
         Ok(Some(open))
     }
 
-    /// Passes the blocks in a range to `each`, as [`read_blocks`] does. Returns false if the file's stamp has
-    /// moved meanwhile, and then may not have read them all.
+    /// Passes the blocks in `range` to `each`, like [`read_blocks`]. Returns false, possibly early, if the
+    /// file's stamp has moved meanwhile.
     pub fn read(
         &mut self,
         open: &OpenFile,
@@ -224,7 +224,7 @@ impl Tracker {
         }
     }
 
-    /// Takes a complete read of the file for its content.
+    /// Records that the file was read completely, and marks it as doubtful unless the read is trusted.
     pub fn accept(&mut self, open: OpenFile) {
         self.changes.unread.remove(&open.id);
         if open.is_trusted {
@@ -237,7 +237,7 @@ impl Tracker {
         }
     }
 
-    /// Leaves a file with known content to its watch if it has no writer. Returns false to defer the visit.
+    /// Stops polling a file with known content if it has no writer. Returns false to defer the visit.
     pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         self.unwatch(id);
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
@@ -251,7 +251,7 @@ impl Tracker {
         Ok(true)
     }
 
-    /// Returns whether an event will precede any further write. The caller must then recheck the stamp.
+    /// Returns true if an event will precede any further write. The caller must then recheck the stamp.
     fn watch_file(&mut self, id: Id, file: &File) -> bool {
         self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
     }
@@ -271,7 +271,7 @@ fn finish_writes(file: &File) -> io::Result<()> {
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // Btrfs hands pages to its compression threads, and only a second call waits for those.
     for _ in 0..if planted(Bug::TrustWithoutWriteback) { 0 } else { 2 } {
-        // SAFETY: it takes no pointer, and the descriptor is open.
+        // SAFETY: `sync_file_range` takes no pointer, and the descriptor is open.
         if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -279,10 +279,10 @@ fn finish_writes(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a file below `dir` is known to be open for writing: io_uring can outlive its process. Blocks.
+/// Returns true if a file below `dir` is open for writing, as when io_uring outlives its process. Blocks.
 pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
     let mut tracker = Tracker::new(dir, exclude.clone(), None);
-    // A save reports what cannot be read.
+    // Ignore errors here: the next save reports them.
     let Ok(mut dirs) = tracker.refresh(Purpose::Update, &mut || Ok(())).and_then(|_| Dirs::new(dir)) else {
         return false;
     };
@@ -294,11 +294,11 @@ pub fn has_writers(dir: &Path, exclude: &Exclude) -> bool {
     })
 }
 
-/// A read lease is granted only if nobody has the file open for writing. Others' files need `CAP_LEASE`.
+/// Takes a read lease, which fails if the file is open for writing. Others' files need `CAP_LEASE`.
 ///
 /// The lease is released at once, since it delays an open for writing, and fails a non-blocking one.
 fn try_lease(file: &File) -> io::Result<()> {
-    // An open during the lease raises a signal. The default, SIGIO, would kill us; SIGURG is ignored.
+    // An open during the lease raises a signal. Use SIGURG, which is ignored; SIGIO would kill us.
     let steps =
         [(F_SETSIG, libc::SIGURG), (libc::F_SETLEASE, libc::F_RDLCK), (libc::F_SETLEASE, libc::F_UNLCK)];
     for (command, number) in steps {

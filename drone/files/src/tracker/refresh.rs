@@ -15,24 +15,23 @@ use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, BorrowedFd};
 
-/// Is called before each task, and may interrupt the refresh.
+/// A callback that runs before each task. An error interrupts the refresh.
 pub(crate) type Pace<'a> = &'a mut dyn FnMut() -> Result<()>;
 
-/// Why a refresh is made.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// To learn whether anything has changed. It ends at the first change.
+    /// Detect whether anything has changed, and stop at the first change.
     Scan,
-    /// To find all changes.
+    /// Find all changes.
     Update,
-    /// The same while the writers are stopped.
+    /// Find all changes while the writers are stopped.
     Stop,
 }
 
 impl Tracker {
-    /// Returns whether the mirror is complete, and so equals the directory unless that changed meanwhile.
+    /// Updates the mirror. Returns true if it is complete, and thus matches an unchanging directory.
     ///
-    /// Most concurrent changes are left to the next call, so that it ends however busy the writers are.
+    /// Most concurrent changes are left to the next call, so that busy writers cannot prolong this call.
     pub fn refresh(&mut self, purpose: Purpose, pace: Pace<'_>) -> Result<bool> {
         if purpose != Purpose::Stop || !planted(Bug::NoDrainInStop) {
             self.drain();
@@ -63,7 +62,7 @@ impl Tracker {
         Ok(is_complete)
     }
 
-    /// Whether the last refresh has left nothing to the next one.
+    /// Returns true if the last refresh has deferred no work and lost no event.
     pub(super) fn is_complete(&self) -> bool {
         let is_done = self.tasks.is_empty() && self.later.is_empty() && self.mirror.first_orphan().is_none();
         is_done && !self.has_overflowed
@@ -88,7 +87,7 @@ impl Tracker {
         Ok(dirs)
     }
 
-    /// A task with a stale path is deferred until others have updated the names. Each round fixes one level.
+    /// Runs all tasks, retrying those with stale paths in rounds. Each round fixes one directory level.
     fn run_tasks(&mut self, dirs: &mut Dirs, pace: Pace<'_>) -> Result<()> {
         let mut put_off = BTreeSet::new();
         let mut result = Ok(());
@@ -121,7 +120,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// What is gone counts until its tasks have run, so the limits have room here.
+    /// Bounds the tracker's memory at three times a save's limits, since removed entries count for a while.
     fn check_memory(&self) -> Result<()> {
         check_count(self.mirror.entries().max(self.mirror.inode_count()) / 3)?;
         check_count((self.tasks.len() + self.later.len()) / 3)?;
@@ -152,7 +151,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Opens a directory. If the way to it is out of date, it adds the task that mends it.
+    /// Opens a directory. If its path is stale, queues a task to update the path and returns `None`.
     fn open_directory<'a>(&mut self, dirs: &'a mut Dirs, dir: Id) -> Result<Option<BorrowedFd<'a>>> {
         Ok(match dirs.open(&self.mirror, dir)? {
             Lookup::Open(fd) => Some(fd),
@@ -189,7 +188,7 @@ impl Tracker {
         Ok(found)
     }
 
-    /// Returns false if it has to be put off.
+    /// Updates the mirror's entry for `name` in `dir`. Returns false to defer the task.
     fn check_name(&mut self, dirs: &mut Dirs, dir: Id, name: &Name) -> Result<bool> {
         if !self.mirror.has(dir) || self.mirror[dir].kind() != Kind::Directory {
             return Ok(true);
@@ -241,14 +240,14 @@ impl Tracker {
         id
     }
 
-    /// Gives a known inode a name at this depth. A directory loses its old one.
+    /// Links the known inode `id` as `name` in `dir`, at `depth`. A directory loses its old name.
     fn relink(&mut self, dirs: &mut Dirs, dir: Id, name: &Name, id: Id, depth: usize) {
         if self.mirror[id].kind() == Kind::Directory {
             if let Some((parent, name)) = self.mirror[id].links.first().cloned() {
                 self.unlink(parent, &name);
             }
             dirs.forget();
-            // The limit of depth and the patterns are applied to a name when its directory is listed.
+            // Relist the subtree where needed, since exclusions and the depth limit are applied on listing.
             let has_patterns = !self.exclude.is_empty() && !planted(Bug::RenameKeepsExclusions);
             for (below, distance) in self.mirror.directories_below(id) {
                 if has_patterns || depth + distance >= DEPTH_MAX {
@@ -266,7 +265,7 @@ impl Tracker {
         self.enqueue(id);
     }
 
-    /// Without watches, the stamps of both directories show a rename before it takes effect.
+    /// Records a possible rename in `dir`. Only needed with watches: otherwise both stamps reveal it.
     fn note_rename(&mut self, dir: Id) {
         if self.is_watched() {
             self.renamed_in.insert(dir);
@@ -286,7 +285,7 @@ impl Tracker {
         self.tasks.insert(Task::Visit(id));
     }
 
-    /// Returns false if it has to be put off.
+    /// Compares an inode with the disk. Returns false to defer the task.
     fn visit(&mut self, dirs: &mut Dirs, id: Id, pace: Pace<'_>) -> Result<bool> {
         if !self.mirror.has(id) {
             return Ok(true);
@@ -294,7 +293,7 @@ impl Tracker {
         match self.mirror[id].kind() {
             Kind::Directory => self.visit_directory(dirs, id, pace),
             Kind::Symlink => self.visit_symlink(dirs, id),
-            // Not every write to a FIFO is an event, so it stays a candidate.
+            // A FIFO stays a candidate, since not every write to it raises an event.
             Kind::Fifo => self.visit_by_name(dirs, id),
             Kind::File => {
                 let is_known = !self.changes.unread.contains(&id) && !self.changes.doubtful.contains(&id);
@@ -307,7 +306,7 @@ impl Tracker {
         }
     }
 
-    /// A lease can fail a program's open, so outside a stop only quiet files get one, if too many to poll.
+    /// Limits leases, which can fail a backend's `open`, to stops and to quiet files too numerous to poll.
     fn may_lease_now(&mut self, id: Id) -> bool {
         self.has_many_candidates |= self.candidates.len() as u64 >= WATCHED_ENTRIES_MIN;
         self.purpose == Purpose::Stop
@@ -325,7 +324,7 @@ impl Tracker {
         Ok(self.stamp_by_name(dirs, id)?.map(|stamp| self.observe(id, stamp)).is_some())
     }
 
-    /// Always reads the target, since a new link may reuse the inode number and stamp of the old one.
+    /// Visits a link. Always rereads the target, since a new link may reuse the old inode number and stamp.
     fn visit_symlink(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         let Some((pinned, _)) = self.find(dirs, id, |dir, name| inspect(dir, name))? else {
             return Ok(false);
@@ -350,7 +349,7 @@ impl Tracker {
         Ok(Stamp::of(&stat).is_some_and(|stamp| self.observe(id, stamp)))
     }
 
-    /// The watches precede the stamp, which precedes the listing, so that no change falls between them.
+    /// Watches a directory, reads its stamp, and lists it, in this order so that no change is missed.
     fn visit_directory(&mut self, dirs: &mut Dirs, id: Id, pace: Pace<'_>) -> Result<bool> {
         let Some(fd) = self.open_directory(dirs, id)? else { return Ok(false) };
         let were_names_watched = self.are_names_watched(id);

@@ -4,12 +4,12 @@ use super::{Id, Tracker};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// Reading a smaller file adds only a few milliseconds to a save.
+/// The smallest file to report. Reading a smaller file adds only a few milliseconds to a save.
 const SLOW_BYTES_MIN: u64 = 16 << 20;
 const NAMED_MAX: usize = 5;
 
 impl Tracker {
-    /// One line about the large files that a capture has just read, or has failed to read in time.
+    /// Describes, in one line, the large files that a capture has read or failed to read in time.
     pub fn describe_slow_files(&self) -> Option<String> {
         let changes = &self.changes;
         let slow: BTreeSet<(Reverse<u64>, Id)> = [&changes.captured, &changes.unread, &changes.doubtful]

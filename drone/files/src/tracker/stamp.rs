@@ -1,4 +1,4 @@
-//! What an inode's metadata says about changes to it, and when that can be believed.
+//! Stamps: the metadata of an inode that reveals changes, and the rules for when it can be trusted.
 
 use crate::disk::file_type;
 use crate::tree::{Kind, Node};
@@ -11,23 +11,22 @@ use std::path::Path;
 use std::time::Duration;
 
 const SECOND_NS: i64 = 1_000_000_000;
-/// The kernel's clock for files ticks at least this often.
+/// The longest tick of the kernel's clock for file times.
 const TICK_MS_MAX: i64 = 10;
 /// ext4, XFS, Btrfs and F2FS update a file's times when a mapping dirties a page. tmpfs and ZFS do not.
 const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, F2FS];
 const F2FS: u32 = 0xF2F5_2010;
-/// How often a wait for the next tick reads the clock.
 const POLLS_PER_MS: u32 = 4;
-/// So many writes in a row show whether a file system has fine times.
+/// The number of writes with which the probe for fine-grained timestamps tests a file system.
 const PROBE_WRITES: usize = 16;
 
-/// Whether the times of the inodes below `dir` show every change.
+/// Returns true if the file system of `dir` updates timestamps on every change.
 pub(super) fn has_trusted_times(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|it| TRUSTED_FILE_SYSTEMS.contains(&(it.f_type as u32)))
 }
 
-/// Whether a change moves a stamp that has been read, even within the same tick. Linux has such *multigrain*
-/// times since 6.13. This tries them on a file without a name, beside `dir`.
+/// Returns true if a change moves a stamp that has been read, even within one tick (*multigrain* timestamps,
+/// since Linux 6.13). Probes with an unnamed file beside `dir`.
 pub(super) fn has_fine_times(dir: &Path) -> bool {
     let probe = || -> io::Result<bool> {
         let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
@@ -49,7 +48,7 @@ pub(super) fn has_fine_times(dir: &Path) -> bool {
             }
             exact += usize::from(changed >= began);
         }
-        // The first write of a tick gets a coarse time anyway.
+        // Require only a majority, since the first write of a tick always gets a coarse time.
         Ok(exact > PROBE_WRITES / 2)
     };
     probe().unwrap_or(false)
@@ -63,12 +62,12 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    /// That of no inode.
+    /// Returns a placeholder that matches no inode.
     pub(super) fn none() -> Self {
         Self { node: Node::directory(0, 0), changed: i64::MIN }
     }
 
-    /// Returns `None` for sockets and devices.
+    /// Converts `stat` to a stamp, or returns `None` for sockets and devices.
     pub(super) fn of(stat: &Stat) -> Option<Self> {
         let kind = match file_type(stat) {
             FileType::Directory => Kind::Directory,
@@ -93,28 +92,28 @@ impl Stamp {
         Some(Self { node, changed })
     }
 
-    /// The latest time at which the change may have happened. The file system may store whole seconds.
+    /// Returns the latest possible time of the change, since the file system may store whole seconds.
     fn latest(&self) -> i64 {
         self.changed.saturating_add(if self.changed % SECOND_NS == 0 { SECOND_NS } else { 0 })
     }
 
-    /// Whether a change now could leave the stamp unchanged. After a clock correction it may be far ahead.
+    /// Returns true if a change now could leave the stamp as is. A stamp far in the future is not fresh.
     pub(super) fn is_fresh(&self) -> bool {
         let now = now(ClockId::RealtimeCoarse);
         self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)
     }
 
-    /// Whether the inode has changed after `moment`, but has a modification time from before it.
+    /// Returns true if the inode has changed after `moment`, but its mtime is before `moment`.
     pub fn is_backdated_across(&self, moment: i64) -> bool {
         nanoseconds(self.node.mtime_seconds, self.node.mtime_nanos.into()) < moment && moment < self.changed
     }
 
-    /// Whether the system call that has set it must have returned by now.
+    /// Returns true if the stamp is so old that the system call that set it must have returned.
     pub(super) fn is_past(&self) -> bool {
         self.latest() < now(ClockId::RealtimeCoarse) - SECOND_NS
     }
 
-    /// Waits until it is no longer fresh, if that takes no more than two ticks.
+    /// Waits until the stamp is not fresh, for at most two ticks.
     pub(super) fn outlast(&self) {
         for _ in 0..2 * TICK_MS_MAX * i64::from(POLLS_PER_MS) {
             if !self.is_fresh() || self.changed % SECOND_NS == 0 {
@@ -137,15 +136,15 @@ impl Baseline {
         Self { at: now(ClockId::RealtimeCoarse), clock_offset: clock_offset(now) }
     }
 
-    /// Whether the inode has not changed since. That is unknown if the clock has been set back.
+    /// Returns true if `stamp` predates the baseline, and the clock has not been set back since.
     pub fn covers(&self, stamp: &Stamp) -> bool {
         stamp.latest() < self.at && clock_offset(now) > self.clock_offset - TICK_MS_MAX * 1_000_000
     }
 }
 
-/// The offset changes only when the clock is set, or the machine sleeps.
+/// Returns wall time minus monotonic time, which changes only on a clock change or a suspend.
 fn clock_offset(mut now: impl FnMut(ClockId) -> i64) -> i64 {
-    // Both clocks must be read within one tick, or the time that this thread was preempted for would count.
+    // Retry until both clocks are read within one tick, so that preemption cannot skew the offset.
     loop {
         let monotonic = now(ClockId::MonotonicCoarse);
         let real = now(ClockId::RealtimeCoarse);

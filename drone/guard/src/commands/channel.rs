@@ -7,7 +7,7 @@ use std::io::{self, ErrorKind, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
-/// Standard input, output and error.
+/// One descriptor each for standard input, output and error.
 const DESCRIPTORS_MAX: usize = 3;
 const CHUNK_BYTES: usize = 2 * 1024;
 
@@ -24,7 +24,7 @@ impl Rights {
         unsafe { std::mem::zeroed() }
     }
 
-    /// The result points to `self` and `data`.
+    /// Builds a `msghdr` that points to `self` and `data`, which must outlive it.
     fn message(&mut self, data: &mut libc::iovec) -> libc::msghdr {
         // SAFETY: the struct consists of integers and raw pointers.
         let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
@@ -51,7 +51,7 @@ pub fn send_with_descriptors(to: &UnixStream, line: &[u8], descriptors: &[Borrow
     }
     let mut data = libc::iovec { iov_base: line.as_ptr().cast_mut().cast(), iov_len: line.len() };
     let message = rights.message(&mut data);
-    // SAFETY: the message points to live buffers of the lengths that it names, which the call only reads.
+    // SAFETY: `message` points to live buffers with correct lengths, which the call only reads.
     match usize::try_from(unsafe { libc::sendmsg(to.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) }) {
         Ok(sent) if sent == line.len() => Ok(()),
         Ok(_) => Err(ErrorKind::WriteZero.into()),
@@ -59,12 +59,12 @@ pub fn send_with_descriptors(to: &UnixStream, line: &[u8], descriptors: &[Borrow
     }
 }
 
-/// Each report is one short line, for which the socket has room.
+/// Sends a report without blocking: it is one short line, which fits the socket's buffer.
 pub(super) fn report(mut drone: &UnixStream, report: &CommandReport) {
     let _ = line(report).and_then(|line| drone.write_all(&line));
 }
 
-/// The guard's end, with what it has received.
+/// The guard's end of a command's connection, with the lines and descriptors received so far.
 pub(super) struct CommandChannel {
     pub stream: UnixStream,
     pub lines: Lines,
@@ -76,7 +76,7 @@ impl CommandChannel {
         Self { stream, lines: Lines::default(), descriptors: Vec::new() }
     }
 
-    /// Reads what has arrived, without waiting. Returns whether more may come.
+    /// Reads all available data without blocking. Returns false once the connection has ended.
     pub fn receive(&mut self) -> bool {
         loop {
             match self.receive_chunk() {
@@ -93,7 +93,7 @@ impl CommandChannel {
         let mut rights = Rights::empty();
         let mut message = rights.message(&mut data);
         let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
-        // SAFETY: the message points to live buffers of the lengths that it names.
+        // SAFETY: `message` points to live buffers with correct lengths.
         let read = unsafe { libc::recvmsg(self.stream.as_raw_fd(), &raw mut message, flags) };
         let read = usize::try_from(read).map_err(|_| io::Error::last_os_error())?;
         for (index, descriptor) in rights.descriptors.into_iter().enumerate() {

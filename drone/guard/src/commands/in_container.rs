@@ -1,4 +1,4 @@
-//! What a supervisor needs to do because an engine, and not the guard, starts a container's command.
+//! Supervision of a container's command, which the engine starts instead of the guard.
 
 use super::protocol::EngineExec;
 use super::streams::{discard, discard_to_end, open_pipe};
@@ -13,11 +13,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const ENGINE_MS_MAX: i64 = 10_000;
-/// A stalled engine may start a command long after the drone has given up.
+/// How long to wait for a start. A stalled engine may start a command long after the drone gave up.
 const START_MAX: Duration = Duration::from_secs(600);
 const START_POLL_MIN: Duration = Duration::from_millis(20);
 const START_POLL_MAX: Duration = Duration::from_secs(1);
-/// Docker closes a command's pipes 4 s after its exit. Those that stay open this long belong to others.
+/// Docker closes a command's pipes 4 s after its exit. Pipes that stay open this long are not its own.
 const RELEASE_MAX: Duration = Duration::from_secs(30);
 const RELEASE_POLL: Duration = Duration::from_millis(200);
 
@@ -26,11 +26,10 @@ const RELEASE_POLL: Duration = Duration::from_millis(200);
 pub(super) struct InspectedExec {
     #[serde(rename = "ContainerID")]
     pub container: String,
-    /// 0 unless the command has started.
     pub pid: i32,
     pub running: bool,
     exit_code: Option<i32>,
-    /// Podman reports the exit code 0 from the start, and sets this after the exit.
+    /// Marks the exit in Podman, which reports the exit code 0 from the start.
     #[serde(default)]
     can_remove: bool,
 }
@@ -45,7 +44,6 @@ impl EngineExec {
         }
     }
 
-    /// Waits until the engine has started the command, or has failed to.
     pub(super) fn wait_for_start(&self) -> io::Result<InspectedExec> {
         let began = Instant::now();
         while began.elapsed() < START_MAX {
@@ -61,8 +59,8 @@ impl EngineExec {
 
     /// Keeps the output of an exited command open, so that its background processes do not die of SIGPIPE.
     ///
-    /// The pipes are read by the engine's shim, the parent of the container's first process. Nothing shows
-    /// which of them are this command's, so all are opened, and only those that the shim closes are read.
+    /// The engine's shim, the parent of the container's init, reads the pipes. Nothing shows which pipes are
+    /// this command's, so all are opened, and each is drained only once the shim has closed it.
     pub(super) fn take_over_output(&self, container: &str) -> io::Result<()> {
         let inspected: serde_json::Value = self.inspect(&format!("/containers/{container}/json"))?;
         let Some(init) = processes::one(i32::deserialize(&inspected["State"]["Pid"])?)? else {
@@ -71,7 +69,7 @@ impl EngineExec {
         let mut shared = Vec::new();
         for entry in fs::read_dir(format!("/proc/{}/fd", init.parent))? {
             let link = entry?.path();
-            // The mode of such a link tells how its descriptor was opened.
+            // Pick the reading ends: the mode of a link in `/proc/PID/fd` shows how it was opened.
             if link.symlink_metadata().is_ok_and(|link| link.mode() & libc::S_IWUSR == 0)
                 && let Ok(pipe) = open_pipe(&link, File::options().read(true))
             {

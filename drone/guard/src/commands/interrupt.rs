@@ -1,8 +1,7 @@
 //! Ends a command with its children: SIGHUP, and SIGKILL after [`GRACE`].
 //!
-//! The command leads a session, so its processes are those of that session and their descendants. All are
-//! stopped before the first is signalled. Otherwise one could take the death of its neighbour in a pipeline
-//! for the end of its input.
+//! The command leads a session, so its processes are that session's members and their descendants. All are
+//! stopped before any is signalled, or a pipeline stage could mistake its neighbour's death for EOF.
 
 use super::streams::open_pipe;
 use crate::processes::{self, Process, stat_field};
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 /// How long a process may take to handle SIGHUP, and then to die of SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 const EXIT_POLL: Duration = Duration::from_millis(20);
-/// Most scans for processes that were forked while their parents were being stopped.
+/// The limit on rescans for processes that were forked while their parents were being stopped.
 const SCANS_MAX: usize = 16;
 /// Fields of `/proc/PID/stat`.
 const FOREGROUND_GROUP: usize = 8;
@@ -25,10 +24,9 @@ const IGNORED_SIGNALS: usize = 33;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Interruption {
-    /// The caller is gone. As with ssh, what runs under `nohup` continues, and a shell at a terminal decides
-    /// about its background jobs.
+    /// The caller has disconnected. As with ssh, this spares `nohup` and a terminal's background jobs.
     HangUp { is_terminal: bool, is_input_cut: bool },
-    /// Nothing is spared.
+    /// Kill every process of the command.
     Kill,
 }
 
@@ -48,7 +46,7 @@ fn is_alive(process: &Process) -> bool {
     matches!(processes::one(process.pid), Ok(Some(now)) if now.started == process.started && !now.zombie)
 }
 
-/// A failure shows later, when the process is still alive.
+/// Signals `process` unless its PID was reused. The caller detects a failure by its survival.
 fn signal(process: &Process, signal: i32) {
     if let Ok(Some(handle)) = processes::handle(process.pid)
         && is_alive(process)
@@ -57,7 +55,7 @@ fn signal(process: &Process, signal: i32) {
     }
 }
 
-/// Splits the processes into those that match or descend from one that does, and the others.
+/// Splits `all` into the processes that match `is_root` or descend from a match, and the rest.
 fn split_subtrees(all: Vec<Process>, is_root: impl Fn(&Process) -> bool) -> (Vec<Process>, Vec<Process>) {
     let (mut within, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_root);
     let mut pids: HashSet<i32> = within.iter().map(|process| process.pid).collect();
@@ -75,7 +73,7 @@ struct Targets {
     interruption: Interruption,
     /// The foreground process group of the command's terminal.
     foreground: Option<i64>,
-    /// The ids and start times of those found so far, which may since have lost their parents.
+    /// The PIDs and start times of the processes found so far, which may since have been reparented.
     known: HashSet<(i32, u64)>,
 }
 
@@ -100,7 +98,7 @@ impl Targets {
         let (mut found, _) =
             split_subtrees(all, |it| self.is_known(it) || (!is_id_reused && is_in_session(it.pid)));
         if let Interruption::HangUp { is_terminal, is_input_cut } = self.interruption {
-            // A process that reads the input would wait forever for the rest.
+            // Don't spare a `nohup` process that reads the truncated input: it would wait forever.
             let lacks_input = |it: &Process| {
                 is_input_cut && fs::read_link(input_of(it)).is_ok_and(|file| file != Path::new("/dev/null"))
             };
@@ -128,7 +126,7 @@ impl Targets {
                 self.known.insert((process.pid, process.started));
                 stopped.push(process);
             }
-            // An error must not leave the processes stopped.
+            // Ignore a failed scan, which must not leave the processes stopped.
             found = self.scan().unwrap_or_default();
         }
         stopped.iter().for_each(act);
@@ -151,7 +149,7 @@ fn wait_for_exits(mut processes: Vec<Process>, pause: &mut impl FnMut(Duration))
     None
 }
 
-/// Returns once the processes have ended. It waits by calling `pause`.
+/// Ends the command's processes and waits for their exit, sleeping through `pause`.
 pub(super) fn interrupt(
     leader: Process,
     interruption: Interruption,
@@ -159,7 +157,7 @@ pub(super) fn interrupt(
 ) -> io::Result<()> {
     let foreground = stat_number(&leader, FOREGROUND_GROUP);
     let mut targets = Targets { leader, interruption, foreground, known: HashSet::new() };
-    // While these are open, a process that handles the signal sees no end of its input.
+    // Hold the input pipes open, so that a process that handles SIGHUP sees no false EOF.
     let mut inputs = Vec::new();
     let hung_up = targets.while_stopped(|process| {
         inputs.extend(open_pipe(&input_of(process), File::options().write(true)));

@@ -1,4 +1,4 @@
-//! The socket on which a guard looks after the commands of `holdfast keys exec`, one for each connection.
+//! The socket on which a guard supervises the commands of `holdfast keys exec`, one per connection.
 //!
 //! ```text
 //!   drone ── Supervision, with copies of its streams ──▶ guard
@@ -8,9 +8,9 @@
 //!         ── CommandOrder… ──▶
 //! ```
 //!
-//! The command is in the backend's PID namespace and cgroups, so whatever stops or kills the backend does the
-//! same to it. It is interrupted if the connection ends before it has exited. The guard's main loop starts
-//! and reaps it without waiting, not even for the exec, and leaves the rest to a `supervisor` thread.
+//! The command runs in the backend's PID namespace and cgroups, so it is stopped and killed with the backend.
+//! It is interrupted if the connection ends before it exits. The guard's main loop starts and reaps it
+//! without blocking, not even for the exec, and leaves the rest to a `supervisor` thread.
 
 mod channel;
 mod in_container;
@@ -40,13 +40,12 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use supervisor::{Leader, Supervisor};
 
-/// Most commands that run, or whose streams are still open in background processes.
+/// The limit on commands that run, or whose streams are still open in background processes.
 const SUPERVISORS_MAX: usize = 1_024;
 
-/// A connection whose command has not started.
 struct PendingCommand {
     channel: CommandChannel,
-    /// The default until the drone's first line has arrived.
+    /// The drone's first message, or the default until that arrives.
     supervision: Supervision,
 }
 
@@ -55,14 +54,14 @@ pub(crate) struct Commands {
     /// Readable when the listener or a pending connection is.
     epoll: Epoll,
     pending: Vec<PendingCommand>,
-    /// Where to report the exits of the guard's children.
+    /// The connection on which to report each running command's exit.
     running: BTreeMap<Pid, UnixStream>,
-    /// Each supervisor holds a clone.
+    /// Counts the supervisors: each holds a clone.
     slots: Arc<()>,
 }
 
 impl Commands {
-    /// Returns `None` unless the backend takes commands. Without the socket it runs all the same.
+    /// Binds the socket if the backend accepts commands. On failure, the backend runs without it.
     pub fn bind(arm: &Arm) -> Option<Self> {
         let dir = if arm.takes_commands { arm.log.as_ref()?.parent()? } else { return None };
         let listen = || -> io::Result<Self> {
@@ -79,7 +78,7 @@ impl Commands {
         self.epoll.0.as_raw_fd()
     }
 
-    /// Does what drones have asked for since. Without `surroundings` it starts no process.
+    /// Accepts connections and handles their requests. Without `surroundings`, starts no process.
     pub fn serve(&mut self, surroundings: Option<&Surroundings<'_>>) {
         while let Ok((stream, _)) = self.listener.accept() {
             let admitted = check_peer(&stream)
@@ -101,7 +100,7 @@ impl Commands {
     /// Handles a connection's next line. The drone waits for the response before it sends another.
     fn advance(&mut self, mut command: PendingCommand, surroundings: Option<&Surroundings<'_>>) {
         if !command.channel.receive() {
-            // Closing it would not remove it while a child that has not reached its exec shares it.
+            // Deregister explicitly: closing is not enough while a forked child shares the descriptor.
             let _ = self.epoll.delete(&command.channel.stream);
             return;
         }
@@ -125,7 +124,7 @@ impl Commands {
         }
     }
 
-    /// Gives the command a supervisor. In a process backend, it starts the command and returns its process.
+    /// Starts a supervisor. In a process backend, also starts the command and returns its PID.
     fn supervise(
         &self,
         PendingCommand { channel, supervision }: PendingCommand,
@@ -152,7 +151,7 @@ impl Commands {
         Ok(Some(child))
     }
 
-    /// A child of the guard has ended, which need not be a command.
+    /// Reports the exit of the child `pid` to its drone, if that child was a command.
     pub fn take_exit(&mut self, pid: Pid, code: i32) {
         if let Some(drone) = self.running.remove(&pid) {
             report(&drone, &CommandReport::Exited(code));

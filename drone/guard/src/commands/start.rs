@@ -26,7 +26,7 @@ pub(crate) struct Surroundings<'a> {
     pub start_before: i64,
 }
 
-/// Opens the drone's descriptors anew, so that they block whatever the drone's ends do.
+/// Reopens the drone's descriptors, so that they are blocking even if the drone's are not.
 fn open_streams(drone: &UnixStream, request: &CommandRequest, launch: &Launch) -> io::Result<[File; 3]> {
     let (drone, _) = peer_credentials(drone)?;
     let open = |number: usize| -> io::Result<File> {
@@ -35,7 +35,7 @@ fn open_streams(drone: &UnixStream, request: &CommandRequest, launch: &Launch) -
         let file = options
             .custom_flags(libc::O_NOCTTY)
             .open(format!("/proc/{drone}/fd/{}", request.streams[number]))?;
-        // Otherwise it could not open `/dev/stdout`.
+        // Let the backend's user reopen the stream, as through `/dev/stdout`.
         let _ = launch.user.as_ref().map(|user| fchown(&file, Some(user.uid()), None));
         Ok(file)
     };

@@ -1,4 +1,4 @@
-//! What a supervisor does with pipes and sockets that others use too.
+//! Helpers for polling and draining the pipes and sockets that a supervisor shares with other processes.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -12,7 +12,7 @@ use std::time::Duration;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The pause after each chunk, since the guard's CPU time does not count against the backend's limit.
 const DISCARD_PAUSE: Duration = Duration::from_millis(5);
-/// For [`poll`], which reports a closed other end without being asked.
+/// An empty event mask. [`poll`] then waits only for the other end to close.
 pub(super) const CLOSED: libc::c_short = 0;
 
 /// Waits for an event on any of the descriptors, and returns whether there was one.
@@ -25,7 +25,7 @@ pub(super) fn poll(
         descriptors.into_iter().map(|fd| libc::pollfd { fd, events, revents: 0 }).collect();
     let timeout_ms = timeout.map_or(-1, |timeout| i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
     loop {
-        // SAFETY: an array of the length that is named.
+        // SAFETY: `polled` is valid for the length that is passed.
         match unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as _, timeout_ms) } {
             ..0 => sleep(DISCARD_PAUSE),
             ready => return ready > 0,
@@ -45,7 +45,7 @@ pub(super) fn discard(outputs: &mut Vec<File>, timeout: Option<Duration>) {
     }
 }
 
-/// Returns once no process can write to the streams any more.
+/// Discards output until every stream has reached EOF.
 pub(super) fn discard_to_end(mut outputs: Vec<File>) {
     while !outputs.is_empty() {
         discard(&mut outputs, None);
@@ -54,7 +54,7 @@ pub(super) fn discard_to_end(mut outputs: Vec<File>) {
 
 /// Opens a link of `/proc/PID/fd` as a non-blocking stream, if it leads to an unnamed pipe.
 pub(super) fn open_pipe(link: &Path, options: &mut fs::OpenOptions) -> io::Result<File> {
-    // The process could replace its descriptor between the check and the open.
+    // Pin the target first, since the process could replace its descriptor after the check.
     let pinned = File::options().read(true).custom_flags(libc::O_PATH).open(link)?;
     let path = format!("/proc/self/fd/{}", pinned.as_raw_fd());
     if !fs::read_link(&path)?.to_string_lossy().starts_with("pipe:") {

@@ -1,7 +1,7 @@
-//! The thread that outlasts the drone's interest in a command, and the drone itself.
+//! The thread that supervises one command, even after the drone has disconnected or died.
 //!
-//! It has copies of the drone's ends of the command's streams. So the command sees the end of its input only
-//! when the drone orders that, and what it leaves in the background can keep writing.
+//! The thread holds copies of the drone's ends of the command's streams. The command thus sees EOF only when
+//! the drone orders it, and its background processes can keep writing.
 
 use super::channel::{CommandChannel, report};
 use super::interrupt::{Interruption, interrupt};
@@ -20,15 +20,14 @@ const STACK_BYTES: usize = 256 * 1024;
 /// Docker ends a command's stream at its exit, or 2 s later if other processes still have its output open.
 const PROMPT_END: Duration = Duration::from_secs(1);
 
-/// The process that was started for a command.
+/// A command's first process, which leads its session.
 pub(super) struct Leader {
     process: processes::Process,
-    /// Readable once the process has exited.
+    /// A pidfd, readable once the process has exited.
     handle: OwnedFd,
 }
 
 impl Leader {
-    /// Returns `None` if the process has been reaped.
     pub fn open(pid: i32) -> io::Result<Option<Self>> {
         let found = processes::handle(pid)?.zip(processes::one(pid)?);
         Ok(found.map(|(handle, process)| Self { process, handle }))
@@ -37,7 +36,7 @@ impl Leader {
 
 pub(super) struct Supervisor {
     channel: CommandChannel,
-    /// Absent once the input is complete.
+    /// The command's input, which is closed once it is complete.
     input: Option<OwnedFd>,
     outputs: Vec<File>,
     is_terminal: bool,
@@ -48,7 +47,7 @@ fn thread_builder() -> thread::Builder {
 }
 
 impl Supervisor {
-    /// `leader` is that of a command that the guard has started. The thread holds `slot` until it ends.
+    /// Starts the thread, which holds `slot` until it ends. `leader` is set if the guard started the command.
     pub fn spawn(
         mut channel: CommandChannel,
         Supervision { has_input, is_terminal, in_container }: Supervision,
@@ -107,7 +106,7 @@ impl Supervisor {
         });
     }
 
-    /// `leader` is `None` if the command has exited, and an error if it cannot be signalled.
+    /// Serves the drone's orders. `leader` is `None` after an exit, and an error if it cannot be signalled.
     fn run(mut self, leader: Result<Option<&Leader>, &str>) {
         let end = |interruption, pause: &mut dyn FnMut(Duration)| match leader {
             Ok(Some(leader)) if !processes::is_readable(leader.handle.as_raw_fd()) => {
@@ -134,7 +133,7 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("a command may outlast its caller: {e}"));
         }
-        // A terminal is closed now, which ends nested shells. `nohup` detaches its program from it.
+        // Drain pipes, but close a terminal at once to end nested shells. `nohup` detaches from it.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {
@@ -143,7 +142,7 @@ impl Supervisor {
         }
     }
 
-    /// Waits for an order, and skips those of later versions. Returns `None` once the connection has ended.
+    /// Waits for an order, skipping unknown ones. Returns `None` once the connection has ended.
     fn next_order(&mut self) -> Option<CommandOrder> {
         loop {
             let is_open = self.channel.receive();

@@ -23,7 +23,7 @@ fn has_id(entry: &str, id: u32) -> bool {
 }
 
 impl Account {
-    /// Takes the name of the user's entry in `passwd`, if there is one, and its shell if that allows logins.
+    /// Adopts the name from the user's entry in `passwd`, if any, and its shell if that allows logins.
     pub fn as_in(mut self, passwd: &str) -> Self {
         if let Some(entry) = passwd.lines().find(|entry| has_id(entry, self.uid)) {
             self.name = field(entry, 0).to_owned();
@@ -38,7 +38,7 @@ impl Account {
     /// Returns `original` with this user in place of any entry with its name or number.
     pub fn passwd(&self, original: &str) -> String {
         let Self { name, uid, gid, home, shell } = self;
-        // The format has no escapes.
+        // Fall back to `/tmp`, since the passwd format cannot escape these characters.
         let home = if home.contains([':', '\n']) { "/tmp" } else { home };
         let own = format!("{name}:x:{uid}:{gid}:{name}:{home}:{shell}");
         let others = original.lines().filter(|entry| !has_id(entry, *uid) && field(entry, 0) != name);
@@ -53,7 +53,7 @@ impl Account {
         format!("{ACCOUNT_NAME}:x:{}:\n{original}", self.gid)
     }
 
-    /// The variables that a login sets beside `HOME`.
+    /// Returns the variables that a login sets, other than `HOME`.
     pub fn env(&self) -> [(String, String); 3] {
         [("USER", &self.name), ("LOGNAME", &self.name), ("SHELL", &self.shell)]
             .map(|(name, value)| (name.to_owned(), value.clone()))

@@ -1,7 +1,6 @@
-//! Keeps a sandbox's mounts right while the machine changes.
+//! Reconciles a sandbox's mounts with changes on the host.
 //!
-//! - No mount propagates into a sandbox, and so no unmount does. A disk that the machine has unmounted would
-//!   stay in use until the last backend had ended.
+//! - Unmounts do not propagate into a sandbox, which would keep an unmounted disk busy.
 //! - When the machine replaces a file, as `useradd` and DHCP clients do, the kernel removes the mounts on it.
 
 use super::Context;
@@ -18,9 +17,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The files of `/etc` of which a backend has its own.
+/// The files in `/etc` of which each backend has its own version.
 pub(super) const ETC_FILES: [&str; 3] = ["passwd", "group", "resolv.conf"];
-/// Every guard wakes when the machine's mounts change, so each does at most once in this time.
+/// The minimum time between reactions to the host's mount changes, which wake every guard.
 const COOLDOWN_MS: i32 = 2_000;
 const FOREVER: i32 = -1;
 
@@ -31,7 +30,7 @@ pub(super) struct Mounted {
 }
 
 impl Mounted {
-    /// Reads a line of `mountinfo`, in which a backslash begins three octal digits.
+    /// Parses a line of `mountinfo`, in which a backslash begins an octal escape.
     fn parse(line: &[u8]) -> Option<Self> {
         let mut fields = line.split(|byte| *byte == b' ');
         let device = fields.nth(2)?.to_vec();
@@ -45,7 +44,7 @@ impl Mounted {
         Some(Self { path: OsString::from_vec(path).into(), device })
     }
 
-    /// Fails if it has gone with a mount above it, or if an outer user namespace has locked it.
+    /// Unmounts this mount. Ignores errors: it may be gone already, or locked by an outer user namespace.
     fn release(&self) {
         let _ = umount2(&self.path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     }
@@ -67,13 +66,13 @@ impl MountTable {
         Ok(text.split(|byte| *byte == b'\n').filter_map(Mounted::parse).collect())
     }
 
-    /// Unmounts what is in directories that are about to be covered, where no path will lead to it. Returns
-    /// the other mounts, except those that carry the sandbox's own.
+    /// Unmounts everything below the `covered` directories, where it would become unreachable. Returns the
+    /// remaining mounts, except the ancestors of `covered`.
     pub fn release_below(&mut self, covered: &[&PathBuf]) -> io::Result<Vec<Mounted>> {
         let mut others = Vec::new();
         for mounted in self.read()? {
             let path = &mounted.path;
-            // An unmount waits for all CPUs, and the machine never gives these up.
+            // Skip mounts that the host never removes, since each unmount waits for all CPUs.
             let is_permanent = ["/dev/shm", "/dev/pts", "/dev/mqueue"].iter().any(|it| path == Path::new(it));
             if is_permanent || path.starts_with("/proc") || path.starts_with("/sys") {
                 continue;
@@ -90,22 +89,20 @@ impl MountTable {
 
 fn wait_for_change<const N: usize>(tables: [&MountTable; N], timeout_ms: i32) {
     let mut fds = tables.map(|it| libc::pollfd { fd: it.0.as_raw_fd(), events: libc::POLLPRI, revents: 0 });
-    // SAFETY: valid pollfds with their number. After a failure the caller only looks too early.
+    // SAFETY: `fds` has `N` valid entries. A failed call only makes the caller check early.
     unsafe { libc::poll(fds.as_mut_ptr(), N as libc::nfds_t, timeout_ms) };
 }
 
-/// Belongs to the thread that is in the sandbox's mount namespace.
+/// The state of the thread that maintains the sandbox's mounts from within its namespace.
 pub(super) struct MountMaintenance {
     pub of_machine: MountTable,
     pub own: MountTable,
-    /// The copies of the machine's mounts.
     pub inherited: Vec<Mounted>,
-    /// The directory with the backend's [`ETC_FILES`].
     pub etc: File,
 }
 
 impl MountMaintenance {
-    /// Returns whether all files are covered: one that the machine lacks cannot be.
+    /// Mounts the backend's files over those in `/etc`. Returns false if the host lacks any of them.
     pub fn cover_etc(&self) -> io::Result<bool> {
         let own_device = self.etc.metadata()?.dev();
         let mut is_complete = true;

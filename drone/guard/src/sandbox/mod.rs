@@ -1,5 +1,5 @@
-//! The machine of its own that a process backend has with `--isolate-backends`. Backends share a user, so
-//! permissions separate nothing: each has its own mount, IPC, UTS and network namespace.
+//! The sandbox of a process backend under `--isolate-backends`. Backends share a user, so permissions do not
+//! separate them. Instead, each has its own mount, IPC, UTS and network namespace.
 //!
 //! A thread of the guard builds the namespaces and stays in them, for [`maintenance`]. The main process and
 //! every command join them between fork and exec. The guard's other threads and its init stay outside.
@@ -33,32 +33,31 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::{io, thread};
 
-/// Name of a link in the backend's directory, through which drones open terminals of its sandbox.
+/// The link in the backend's directory through which drones open terminals in its sandbox.
 pub const TERMINALS: &str = "ptmx";
-/// The machine's own name would resolve to an address that the backend does not have.
+/// The sandbox's host name. The machine's name would resolve to an address that the backend lacks.
 const HOST_NAME: &str = "localhost";
 const SCRATCH_BYTES_MIN: u64 = 1 << 20;
 const STACK_BYTES: usize = 256 * 1024;
 
-/// What the drone decides about a sandbox.
+/// The drone's settings for a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
-    /// The text of the backend's `/etc/resolv.conf`.
     pub resolv_conf: String,
 }
 
 fn system_value(name: libc::c_int) -> u64 {
-    // SAFETY: an integer alone.
+    // SAFETY: `sysconf` takes only an integer.
     u64::try_from(unsafe { libc::sysconf(name) }).unwrap_or(1)
 }
 
-/// The room for a backend's temporary files. They count as its memory, and a full `/tmp` should not kill it.
+/// Returns the size of a backend's tmpfs, which counts as its memory and must not get it killed.
 pub fn scratch_bytes(memory_limit: Option<u64>) -> u64 {
     let of_machine = system_value(libc::_SC_PHYS_PAGES) * system_value(libc::_SC_PAGESIZE);
     memory_limit.map_or(of_machine / 10, |limit| limit / 2).max(SCRATCH_BYTES_MIN)
 }
 
-/// The sysctls that bound System V IPC, of which a new namespace allows more than any machine has.
+/// Returns the sysctls that bound System V IPC, which is effectively unlimited in a new namespace.
 pub fn ipc_limits(shared_memory_bytes: u64) -> [(&'static str, String); 3] {
     [
         ("kernel.shmall", (shared_memory_bytes / system_value(libc::_SC_PAGESIZE)).to_string()),
@@ -68,7 +67,7 @@ pub fn ipc_limits(shared_memory_bytes: u64) -> [(&'static str, String); 3] {
     ]
 }
 
-/// Says in an error what has failed.
+/// Prefixes an error with a description of the failed operation.
 trait Context<T> {
     fn context(self, what: impl Display) -> io::Result<T>;
 }
@@ -79,11 +78,11 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
-/// What a sandbox is built from.
+/// The inputs for building a sandbox.
 struct Plan {
     arm: Arm,
     account: Account,
-    /// The texts of [`maintenance::ETC_FILES`].
+    /// The contents of [`maintenance::ETC_FILES`].
     etc_files: [String; 3],
     scratch_bytes: u64,
 }
@@ -96,7 +95,7 @@ impl Plan {
         };
         let passwd = read("/etc/passwd")?;
         let uid = user.map_or(geteuid().as_raw(), Credentials::uid);
-        // The name may come from a directory service, which the backend cannot reach.
+        // Resolve the name here: it may come from a directory service that the backend cannot reach.
         let known = User::from_uid(Uid::from_raw(uid)).ok().flatten();
         let account = Account {
             name: known.map_or_else(|| ACCOUNT_NAME.to_owned(), |user| user.name),
@@ -133,20 +132,20 @@ impl Plan {
     }
 }
 
-/// What a process needs to join a sandbox.
+/// The handles and settings with which a process joins a sandbox.
 pub(crate) struct SandboxEntrance {
     namespaces: [File; 4],
-    /// Differs from the mount namespace's root if the drone runs in a chroot.
+    /// The sandbox's root, which differs from the mount namespace's if the drone runs in a chroot.
     root: File,
     terminals: File,
-    /// The device of `/proc` until the first process has entered.
+    /// The device number of the host's `/proc`, which the first process to enter replaces.
     machines_proc: libc::dev_t,
     filter: SyscallFilter,
     pub account: Account,
 }
 
 impl SandboxEntrance {
-    /// Starts a thread, so the caller's children must not be destined for another PID namespace.
+    /// Builds a sandbox on a new thread. The caller must not have a PID namespace pending for its children.
     pub fn build(arm: &Arm, sandbox: &Sandbox, user: Option<&Credentials>) -> io::Result<Self> {
         let plan = Plan::new(arm, sandbox, user)?;
         let network = HeldNamespace::Backend.open(Pid::this().as_raw())?;
@@ -172,9 +171,9 @@ impl SandboxEntrance {
         Ok(entrance)
     }
 
-    /// Moves this process into the sandbox, and gives up the means to leave. Async-signal-safe.
+    /// Moves this process into the sandbox, and drops the capabilities to leave it. Async-signal-safe.
     pub fn enter(&self) -> io::Result<()> {
-        // Until its exec it has the guard's descriptors, which the backend must not open through `/proc`.
+        // Keep the backend from opening the guard's descriptors through `/proc` before the exec.
         prctl::set_dumpable(false)?;
         for namespace in &self.namespaces {
             setns(namespace, CloneFlags::empty())?;
@@ -193,7 +192,7 @@ impl SandboxEntrance {
     }
 }
 
-/// Root can write these without any capability. Async-signal-safe.
+/// Makes kernel settings read-only, since root can write them without any capability. Async-signal-safe.
 fn protect_kernel_settings() -> io::Result<()> {
     for path in [c"/proc/sys", c"/proc/sysrq-trigger", c"/proc/irq", c"/proc/bus", c"/proc/fs"] {
         if if_there(mount(Some(path), path, None, libc::MS_BIND, None))?.is_some() {
@@ -203,7 +202,7 @@ fn protect_kernel_settings() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether backends can have a [`Sandbox`] here: builds one, and runs a process in it that ends at once.
+/// Tests whether a [`Sandbox`] works on this machine, by building one and running a process in it.
 pub fn probe_sandbox() -> io::Result<()> {
     let plan = Plan::new(&Arm::default(), &Sandbox::default(), None)?;
     let builder = thread::Builder::new().spawn(|| {

@@ -24,12 +24,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 const SCRATCH_DIRS: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
-/// Each file takes about 1 KiB of the kernel's memory, which the size of a tmpfs does not count.
+/// The tmpfs size per allowed file. Each file takes about 1 KiB of kernel memory beyond that size.
 const BYTES_PER_FILE: u64 = 4096;
-/// All sandboxes draw on `kernel.pty.max`.
+/// The limit on a sandbox's terminals, since all sandboxes share `kernel.pty.max`.
 const TERMINALS_MAX: u32 = 128;
-/// Directories of `/run` that packages expect, and that the machine has only if systemd or their own service
-/// has created them.
+/// Directories in `/run` that packages expect, but that the host may lack.
 const SERVICE_DIRS: [&str; 6] = ["lock", "lock/apache2", "apache2", "mysqld", "php", "postgresql"];
 const CGROUPS: &str = "/sys/fs/cgroup";
 
@@ -40,12 +39,12 @@ fn mount_new(kind: &str, target: impl AsRef<Path>, flags: libc::c_ulong, options
         .context(format_args!("mounting {kind} at {}", target.display()))
 }
 
-/// Gives this thread a mount namespace with all of the above. It must be in the sandbox's other namespaces.
+/// Builds the sandbox's mount namespace for this thread, which must be in its other namespaces.
 pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let Plan { arm, account, .. } = plan;
     let of_machine = MountTable::open()?;
     own_mounts().context("a mount namespace")?;
-    // A mount that arrived later would be writable.
+    // Stop propagation, since a mount that arrived later would be writable.
     mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
 
@@ -58,7 +57,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let run = RunSkeleton::of_machine()?;
     std::env::set_current_dir("/")?;
 
-    // One may be missing, or a link to another.
+    // Canonicalize, since a scratch directory may be missing or a link to another.
     let scratch_dirs: BTreeSet<PathBuf> = SCRATCH_DIRS.iter().flat_map(fs::canonicalize).collect();
     let hidden: BTreeSet<&PathBuf> = arm.hide.iter().chain(&arm.mount_base).collect();
     let covered: Vec<&PathBuf> = scratch_dirs.iter().chain(hidden.iter().copied()).collect();
@@ -83,7 +82,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     for (tree, path) in own_dirs {
         tree.cover(path)?;
     }
-    // Last, so that the user owns no directory on the way to its own, which the guard enters as root.
+    // Do this last, so that the user owns no directory in a path that the guard enters as root.
     run.create(account.uid, account.gid).context("/run")?;
 
     let maintenance = MountMaintenance { of_machine, own, inherited, etc };
@@ -91,7 +90,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     Ok(maintenance)
 }
 
-/// Bounds this thread's IPC namespace, through a new `/proc`: in a container, `/proc/sys` is read-only.
+/// Limits this thread's IPC namespace. Mounts a new `/proc`, as a container's `/proc/sys` is read-only.
 fn limit_ipc(shared_memory_bytes: u64) -> io::Result<()> {
     mount_new("proc", "/proc", MS_NODEV | MS_NOEXEC, "")?;
     for (name, value) in ipc_limits(shared_memory_bytes) {
@@ -102,7 +101,7 @@ fn limit_ipc(shared_memory_bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// The backend's own directories, each with the path at which it sees it.
+/// Clones the mounts of the backend's own directories, each with its path in the sandbox.
 fn own_dirs(arm: &Arm) -> io::Result<Vec<(MountTree, PathBuf)>> {
     let writable = |dir: &Path| MountTree::without_links(dir)?.restricted(NO_SETUID | NO_DEVICES);
     let mut dirs = Vec::new();
@@ -121,7 +120,7 @@ fn own_dirs(arm: &Arm) -> io::Result<Vec<(MountTree, PathBuf)>> {
     Ok(dirs)
 }
 
-/// Returns the root of the tmpfs, which holds the [`ETC_FILES`]. It ends up beneath the backend's `/run`.
+/// Mounts the scratch tmpfs beneath the backend's `/run`. Returns its root, which has the [`ETC_FILES`].
 fn mount_scratch(plan: &Plan, dirs: &BTreeSet<PathBuf>) -> io::Result<File> {
     let root = Path::new("/run");
     let bytes = plan.scratch_bytes;
@@ -151,25 +150,25 @@ fn mount_scratch(plan: &Plan, dirs: &BTreeSet<PathBuf>) -> io::Result<File> {
 
 fn mount_kernel_interfaces() -> io::Result<()> {
     mount_new("devpts", "/dev/pts", MS_NOEXEC, &format!("ptmxmode=666,mode=600,max={TERMINALS_MAX}"))?;
-    // In a container, `/dev/ptmx` may be a mount of the machine's.
+    // Cover `/dev/ptmx`, which in a container may be a bind mount of the host's.
     MountTree::of("/dev/pts/ptmx")?.cover("/dev/ptmx")?;
     if_there(mount_new("mqueue", "/dev/mqueue", MS_NODEV | MS_NOEXEC, ""))?;
-    // Runtimes size their heaps and thread pools by their cgroups.
+    // Keep the cgroup mounts, since runtimes size their heaps and thread pools by them.
     let cgroups = if_there(MountTree::of(CGROUPS))?;
     mount_new("sysfs", "/sys", MS_RDONLY | MS_NODEV | MS_NOEXEC, "")?;
     cgroups.map_or(Ok(()), |tree| tree.cover(CGROUPS))
 }
 
-/// What a backend finds in its `/run`.
+/// The initial contents of a backend's `/run`.
 struct RunSkeleton {
-    /// Empty, and owned by the backend's user.
+    /// Empty directories, owned by the backend's user.
     dirs: Vec<PathBuf>,
-    /// Each with its target.
+    /// Symbolic links, as (path, target).
     links: Vec<(PathBuf, PathBuf)>,
 }
 
 impl RunSkeleton {
-    /// Takes the links of the machine's `/run`, and the names of the directories that services' users own.
+    /// Collects the links in the host's `/run`, and the directories there that root does not own.
     fn of_machine() -> io::Result<Self> {
         let mut dirs = SERVICE_DIRS.map(|name| Path::new("/run").join(name)).to_vec();
         let mut links = Vec::new();

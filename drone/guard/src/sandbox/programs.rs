@@ -1,4 +1,4 @@
-//! What a backend needs of the machine's `/tmp`, `/var/tmp` and `/run` because its program lies there.
+//! Finds the parts of the host's `/tmp`, `/var/tmp` and `/run` that a backend needs to run its program.
 
 use crate::Arm;
 use std::collections::BTreeSet;
@@ -16,9 +16,9 @@ fn top_entry(path: &Path) -> Option<PathBuf> {
     })
 }
 
-/// The paths to show read-only to a backend of this user, outer ones first.
+/// Returns the paths to mount read-only for a backend that runs as `uid`, outermost first.
 pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
-    // The drone's own, which only the operator can set: `/run` has the machine's sockets.
+    // Use the drone's `PATH`, which only the operator can set, since `/run` has the host's sockets.
     let search_path: Vec<PathBuf> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
     let in_run = search_path.iter().filter(|dir| dir.parent().is_some_and(|above| above.starts_with("/run")));
 
@@ -31,7 +31,7 @@ pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
     let named: Vec<PathBuf> =
         files.chain(std::path::absolute(&arm.cwd)).filter(|it| !is_hidden(it)).collect();
     let resolved: Vec<PathBuf> = named.iter().flat_map(|path| path.canonicalize()).collect();
-    // What the backends' user owns there was left by a backend that was not isolated.
+    // Skip entries that the backends' user owns, which were left by a backend that was not isolated.
     let is_operators = |entry: &PathBuf| {
         let is_leftover = |owner| uid != 0 && owner == uid && arm.is_user_forced;
         entry

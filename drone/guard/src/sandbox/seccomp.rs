@@ -1,8 +1,8 @@
-//! Closes two interfaces of the kernel that a sandbox's namespaces do not divide: keyrings, which belong to
-//! a user, and vsock, which leads past the network's filter. Both fail as on a kernel without them.
+//! Blocks two kernel interfaces that namespaces do not isolate: keyrings, which belong to a user, and vsock,
+//! which bypasses the network filter. Both fail as on a kernel without them.
 //!
-//! A filter sees only the registers of a system call. So it also closes the two ways to create a socket whose family it cannot see:
-//! io_uring, and `socketcall` of 32-bit x86.
+//! A seccomp filter sees only a system call's registers, so it also blocks the two ways to create a socket
+//! whose family it cannot see: io_uring, and `socketcall` of 32-bit x86.
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, sock_filter};
 use nix::errno::Errno;
@@ -10,9 +10,9 @@ use std::io;
 
 /// The numbers of system calls in one ABI. A process can also use the 32-bit ABI of its machine.
 struct Abi {
-    /// `AUDIT_ARCH_…`.
+    /// The ABI's `AUDIT_ARCH_*` value.
     arch: u32,
-    /// `request_key` and `keyctl` are the next two.
+    /// The number of `add_key`. `request_key` and `keyctl` have the next two numbers.
     add_key: u32,
     socket: u32,
     socketcall: Option<u32>,
@@ -25,7 +25,7 @@ const ARM: Abi = Abi { arch: 0x4000_0028, add_key: 309, socket: 281, socketcall:
 /// The x32 ABI has the numbers of x86-64 with this bit.
 const X32_BIT: u32 = 0x4000_0000;
 
-/// The same in all ABIs. Without it a process gets no ring.
+/// The number of `io_uring_setup`, which is the same in all ABIs.
 const IO_URING_SETUP: u32 = 425;
 /// The first argument with which `socketcall` creates a socket.
 const SOCKETCALL_SOCKET: u32 = 1;
@@ -79,17 +79,17 @@ impl SyscallFilter {
             program.push(skip_unless(abi.arch, rules.len() as u8));
             program.extend(rules);
         }
-        // On any other architecture the probe fails.
+        // Kill on any other architecture, which makes the sandbox's probe fail.
         program.push(statement(BPF_RET, libc::SECCOMP_RET_KILL_PROCESS));
         Self(program)
     }
 
-    /// Async-signal-safe.
+    /// Installs the filter for this process. Async-signal-safe.
     pub fn apply(&self) -> io::Result<()> {
         let program = libc::sock_fprog { len: self.0.len() as u16, filter: self.0.as_ptr().cast_mut() };
-        // Otherwise kernels before 5.16 turn on mitigations that slow the backend down.
+        // Without this flag, kernels before 5.16 enable mitigations that slow the backend down.
         let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
-        // SAFETY: a valid program with its length, which the kernel only reads.
+        // SAFETY: `program` has a valid pointer and length, and the kernel only reads it.
         Errno::result(unsafe {
             libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program)
         })?;

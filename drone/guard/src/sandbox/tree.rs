@@ -1,4 +1,4 @@
-//! The kernel's calls for trees of mounts.
+//! Wrappers for `open_tree`, `move_mount` and `mount_setattr`.
 
 use super::Context;
 use nix::NixPath;
@@ -10,7 +10,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 
-/// `MOUNT_ATTR_…`.
+/// The kernel's `MOUNT_ATTR_*` flags.
 pub(super) const READ_ONLY: u64 = 1;
 pub(super) const NO_SETUID: u64 = 2;
 pub(super) const NO_DEVICES: u64 = 4;
@@ -19,11 +19,11 @@ const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 
 /// Sets attributes on a mount and all below it.
 pub(super) fn restrict(mount: impl AsFd, attributes: u64) -> io::Result<()> {
-    // `struct mount_attr`, whose first field is what to set.
+    // A `struct mount_attr`, whose first field is the attributes to set.
     let change = [attributes, 0, 0, 0];
     let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
     let fd = mount.as_fd().as_raw_fd();
-    // SAFETY: an open descriptor, a valid C string, and a struct with its size.
+    // SAFETY: the descriptor is open, the C string is valid, and `change` has the size passed.
     Errno::result(unsafe {
         libc::syscall(libc::SYS_mount_setattr, fd, c"".as_ptr(), flags, change.as_ptr(), size_of_val(&change))
     })
@@ -31,7 +31,7 @@ pub(super) fn restrict(mount: impl AsFd, attributes: u64) -> io::Result<()> {
     .map(drop)
 }
 
-/// A copy of a file or directory with the mounts below it, which is mounted nowhere yet.
+/// A detached, recursive clone of the mount at a file or directory.
 pub(super) struct MountTree(OwnedFd);
 
 impl MountTree {
@@ -39,9 +39,9 @@ impl MountTree {
         Self::at(AT_FDCWD, path.as_ref()).context(path.as_ref().display())
     }
 
-    /// For a directory in whose path another backend could have put a link since the drone checked it.
+    /// Clones `path` without following links, which another backend could have planted in it.
     pub fn without_links(path: &Path) -> io::Result<Self> {
-        // Not `openat2`, which systemd's `RestrictSUIDSGID=` forbids.
+        // Walk the path by hand, since systemd's `RestrictSUIDSGID=` forbids `openat2`.
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let step = |dir: OwnedFd, name| openat(dir, name, flags, Mode::empty());
         let dir = path.iter().try_fold(File::open("/")?.into(), step).context(path.display())?;
@@ -50,7 +50,7 @@ impl MountTree {
 
     pub fn at(dir: impl AsFd, path: &Path) -> io::Result<Self> {
         let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
-        // SAFETY: an open descriptor and a valid C string.
+        // SAFETY: the descriptor is open, and the C string is valid.
         let fd = Errno::result(path.with_nix_path(|path| unsafe {
             libc::syscall(libc::SYS_open_tree, dir.as_fd().as_raw_fd(), path.as_ptr(), flags)
         })?)?;
@@ -62,12 +62,12 @@ impl MountTree {
         restrict(&self.0, attributes).map(|()| self)
     }
 
-    /// Mounts it on `target`. If that is a link, the link itself is covered.
+    /// Mounts this tree on `target`. If `target` is a link, the link itself is covered.
     pub fn cover(self, target: impl AsRef<Path>) -> io::Result<()> {
         let target = target.as_ref();
         let fd = self.0.as_raw_fd();
         let flags = MOVE_MOUNT_F_EMPTY_PATH;
-        // SAFETY: an open descriptor and valid C strings.
+        // SAFETY: the descriptor is open, and the C strings are valid.
         let moved = target.with_nix_path(|to| unsafe {
             libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags)
         })?;

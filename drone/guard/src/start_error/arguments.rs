@@ -1,4 +1,4 @@
-//! Mistakes that show in the words of a command. No IO in here.
+//! Detects common mistakes in a command's arguments. No IO.
 
 use std::path::Path;
 
@@ -9,15 +9,15 @@ pub(super) fn is_shell(program: &str) -> bool {
     program.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name))
 }
 
-/// Whether the command has a shell read a script from its arguments, also behind a wrapper such as `env`.
+/// Returns true if the command runs a shell with `-c`, even behind a wrapper such as `env`.
 fn has_shell_script(command: &[String]) -> bool {
     let is_script_flag =
         |word: &String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
     command.iter().skip_while(|word| !is_shell(word)).any(is_script_flag)
 }
 
-/// The first variable that is set, and that the command uses as if a shell would expand it. An argument
-/// with a space does not count: it is usually code, which its program passes to a shell or reads itself.
+/// Returns the first set variable that the command uses as if a shell would expand it. Skips arguments with a
+/// space, which are usually code that the program interprets or passes to a shell.
 pub(super) fn unexpanded_variable(command: &[String], is_set: impl Fn(&str) -> bool) -> Option<&str> {
     if has_shell_script(command) {
         return None;
@@ -30,7 +30,7 @@ pub(super) fn unexpanded_variable(command: &[String], is_set: impl Fn(&str) -> b
     names.into_iter().find(|name| is_set(name))
 }
 
-/// The script that an interpreter is to run, as in `python3 -u app.py`.
+/// Returns the script that an interpreter is to run, as in `python3 -u app.py`.
 pub(super) fn script(command: &[String]) -> Option<&str> {
     let first = command.iter().skip(1).find(|word| !word.starts_with('-'))?;
     let is_script = SCRIPT_EXTENSIONS.contains(&Path::new(first).extension()?.to_str()?);

@@ -1,8 +1,8 @@
-//! What the first bytes of a program's file say about how it runs. No IO in here.
+//! Diagnoses a program from the first bytes of its file. No IO.
 
 use std::env::consts::ARCH;
 
-/// Longest start of a file that the kernel reads to decide how to run it, in bytes.
+/// How many bytes of a file the kernel reads to decide how to run it.
 pub(super) const HEAD_BYTES_MAX: u64 = 256;
 /// The values of `e_machine` in an ELF header, with Rust's names for them.
 const MACHINES: [(u16, &str); 7] = [
@@ -15,7 +15,7 @@ const MACHINES: [(u16, &str); 7] = [
     (243, "riscv64"),
 ];
 
-/// The words of a script's `#!` line.
+/// Returns the words of a script's `#!` line.
 pub(super) fn interpreter_line(head: &[u8]) -> Option<Vec<String>> {
     let line = String::from_utf8_lossy(first_line(head.strip_prefix(b"#!")?));
     Some(line.split_ascii_whitespace().map(str::to_owned).collect())
@@ -25,7 +25,7 @@ fn first_line(head: &[u8]) -> &[u8] {
     head.split(|byte| *byte == b'\n').next().unwrap_or_default()
 }
 
-/// What an editor on Windows has done to a script, as a predicate for the script's name.
+/// Detects a BOM or CRLF line endings, and returns a message to follow the script's name.
 pub(super) fn windows_flaw(head: &[u8]) -> Option<&'static str> {
     match head {
         [0xEF, 0xBB, 0xBF, ..] | [0xFF, 0xFE, ..] | [0xFE, 0xFF, ..] => Some(
@@ -39,7 +39,7 @@ pub(super) fn windows_flaw(head: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Why a file may not run as a program on this machine, as a predicate for its name.
+/// Returns why a file may not run on this machine, as a message to follow its name.
 pub(super) fn flaw(head: &[u8]) -> Option<String> {
     match head {
         [0x7F, b'E', b'L', b'F', ..] => {
@@ -57,7 +57,7 @@ pub(super) fn flaw(head: &[u8]) -> Option<String> {
     }
 }
 
-/// The architecture of an ELF file, unless this machine runs it.
+/// Returns an ELF file's architecture if this machine cannot run it.
 fn foreign_machine(head: &[u8]) -> Option<&'static str> {
     const BIG_ENDIAN: u8 = 2;
     let bytes = *head.get(18..)?.first_chunk()?;

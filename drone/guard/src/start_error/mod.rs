@@ -1,8 +1,8 @@
-//! Says why a backend was not started, or is likely to fail, for people.
+//! Explains to users why a backend was not started, or is likely to fail.
 //!
-//! Between fork and exec only an error number reaches the guard. So each step before the exec marks its errors, and an error
-//! without a mark is that of the exec. The guard can read files that a backend must learn nothing about, so it opens none
-//! of those that a command names: a child does, once it has become a part of the backend.
+//! Only an error number gets from the child to the guard, so each step before the exec marks its errors; an
+//! unmarked error is the exec's. The guard can read files that must stay secret from a backend, so only a
+//! child that has joined the backend inspects the files that a command names.
 
 mod arguments;
 mod head;
@@ -15,12 +15,10 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// Above all error numbers of the kernel, the largest of which is 4095.
+/// The unit in which a [`SetupStage`] is added to an error number. The kernel's largest is 4095.
 const MARK: i32 = 0x1000;
-/// Longest part of a name that is shown, in characters.
 const SHOWN_MAX: usize = 200;
 
-/// A step between fork and exec.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SetupStage {
     Isolation = 1,
@@ -31,7 +29,7 @@ pub(crate) enum SetupStage {
 }
 
 impl SetupStage {
-    /// Marks an error as that of this step, unless a step within it has marked it. Async-signal-safe.
+    /// Marks an error with this stage, unless a nested stage has marked it. Async-signal-safe.
     pub(crate) fn mark<T>(self, done: io::Result<T>) -> io::Result<T> {
         done.map_err(|e| {
             let number = e.raw_os_error().unwrap_or(libc::EIO);
@@ -40,13 +38,13 @@ impl SetupStage {
     }
 }
 
-/// Why `arm.command` was not started. The caller must be the process whose exec has failed with `error`.
+/// Explains why `arm.command` was not started. Call this in the process whose exec failed.
 pub(crate) fn describe_own(arm: &Arm, error: &io::Error) -> String {
     describe(arm, error, |errno| program::obstacle(arm, errno))
 }
 
-/// The same for the guard. `error` is that of [`Command::spawn`], and `enter_backend` repeats the steps
-/// before that exec in a new child.
+/// Like [`describe_own`], but called in the guard with the `error` of [`Command::spawn`]. `enter_backend`
+/// repeats the steps before that exec in a new child.
 pub(crate) fn describe_child(
     arm: &Arm,
     error: &io::Error,
@@ -62,7 +60,7 @@ pub(crate) fn describe_child(
             inspector.pre_exec(move || {
                 enter_backend()?;
                 writer.write_all(program::obstacle(&arm, errno).unwrap_or_default().as_bytes())?;
-                // The error ends the child before an exec.
+                // Return an error, so that the child exits without an exec.
                 Err(Errno::ECANCELED.into())
             });
         }
@@ -90,7 +88,7 @@ fn describe(arm: &Arm, error: &io::Error, obstacle: impl FnOnce(Errno) -> Option
         }
         _ => {
             let name = arm.command.first().map_or("", String::as_str);
-            // A whole command line or an assignment, given in place of the program, may hold a secret.
+            // Show only the first word: a whole command line or an assignment may contain a secret.
             let cut = name.split_once(|c: char| c.is_whitespace() || c == '=');
             let program = cut.map_or_else(|| shown(name), |(first, _)| shown(first) + "…");
             format!("{program}: {}", obstacle(errno).as_deref().unwrap_or(problem))
@@ -98,8 +96,7 @@ fn describe(arm: &Arm, error: &io::Error, obstacle: impl FnOnce(Errno) -> Option
     }
 }
 
-/// Begins the backend's output with a warning if its command looks wrong. The caller must be the process
-/// that is about to execute that command.
+/// Prints a warning if the command looks wrong. Call this in the child, just before the exec.
 pub(crate) fn warn_of_mistake(arm: &Arm) {
     if let Some(warning) = program::warning(arm) {
         let line = format!("{WARNING_PREFIX}{}\n", warning.replace(char::is_control, " "));
@@ -108,8 +105,7 @@ pub(crate) fn warn_of_mistake(arm: &Arm) {
     }
 }
 
-/// The search for a program fails with `EACCES` if it was not found, but could not enter some directory of
-/// the `PATH`. Returns what a shell would report, which is what the calling process can see.
+/// Turns `EACCES` from an inaccessible `PATH` directory into "not found", as a shell would.
 pub(crate) fn as_a_shell(arm: &Arm, error: io::Error) -> io::Error {
     let is_missing = |name: &String| !name.contains('/') && program::find(arm, name).is_none();
     if error.raw_os_error() == Some(libc::EACCES) && arm.command.first().is_some_and(is_missing) {

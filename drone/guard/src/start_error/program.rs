@@ -1,7 +1,7 @@
-//! Looks at the files that a command names, to say why it fails.
+//! Inspects the files that a command names, to explain why it fails.
 //!
-//! Invariant: these functions run only in a process that has the backend's mounts, user and working
-//! directory. They therefore see what the exec sees, and reveal nothing that the backend could not read.
+//! Invariant: these functions run only in a process with the backend's mounts, user and working directory, so
+//! they see the same files as the exec and reveal nothing that the backend could not read.
 
 use super::head::{self, HEAD_BYTES_MAX};
 use super::{arguments, shown};
@@ -13,12 +13,12 @@ use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The API's constant of this name, in a crate that a guard does not link.
+/// A copy of the API's `CODE_DIR`, since the guard does not link that crate.
 const CODE_DIR: &str = "/run/holdfast-code";
 const NOT_FOUND: &str = "No such file or directory";
 const DENIED: &str = "Permission denied";
 
-/// What lies behind the error of an exec. The text is to follow the program's name.
+/// Explains the `error` of an exec, in a message to follow the program's name.
 pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
     if !matches!(error, Errno::ENOENT | Errno::EACCES | Errno::ENOEXEC) {
         return None;
@@ -52,8 +52,8 @@ pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
     }
 }
 
-/// A likely mistake in a command whose exec may succeed all the same. The C library, for one, gives a file
-/// that the kernel cannot run to `/bin/sh`.
+/// Describes a likely mistake in a command whose exec may still succeed, as when the C library passes an
+/// unrunnable file to `/bin/sh`.
 pub(super) fn warning(arm: &Arm) -> Option<String> {
     let name = arm.command.first()?;
     let program = find(arm, name).filter(|program| is_executable(program))?;
@@ -81,12 +81,12 @@ pub(super) fn warning(arm: &Arm) -> Option<String> {
     if find_at(Path::new(script)).is_none() {
         return Some(format!("{} does not exist ({})", shown(script), where_looked_up(arm, script)?));
     }
-    // Other interpreters read such files.
+    // Check only shell scripts, since other interpreters accept a BOM and CRLF.
     let head = if arguments::is_shell(name) { read_head(Path::new(script))? } else { return None };
     Some(format!("{} {}", shown(script), head::windows_flaw(&head)?))
 }
 
-/// The program's file, as the exec looks for it.
+/// Resolves the program `name` to a file, as the exec does.
 pub(super) fn find(arm: &Arm, name: &str) -> Option<PathBuf> {
     if name.contains('/') {
         return find_at(Path::new(name));
@@ -97,7 +97,7 @@ pub(super) fn find(arm: &Arm, name: &str) -> Option<PathBuf> {
     files().find(|file| is_executable(file)).or_else(|| files().next())
 }
 
-/// The path, unless it is certain that nothing is there.
+/// Returns `path` unless it certainly does not exist.
 fn find_at(path: &Path) -> Option<PathBuf> {
     path.try_exists().unwrap_or(true).then(|| path.to_owned())
 }
@@ -157,7 +157,7 @@ fn why_missing(arm: &Arm, name: &str) -> Option<String> {
     })
 }
 
-/// The command of `holdfast run` has no log. It runs where its user has typed it.
+/// Returns false for the command of `holdfast run`, which has no log and runs on its user's machine.
 fn is_backend(arm: &Arm) -> bool {
     arm.log.is_some()
 }
@@ -167,7 +167,7 @@ fn path_in_code(arm: &Arm, relative: &str) -> Option<String> {
     path.is_file().then(|| shown(&path.to_string_lossy()))
 }
 
-/// Why a path that its user can see may be missing for a backend.
+/// Explains why a path that exists for the user may be missing for a backend.
 fn where_looked_up(arm: &Arm, name: &str) -> Option<String> {
     if !is_backend(arm) {
         return None;
