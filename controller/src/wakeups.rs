@@ -26,7 +26,10 @@ pub enum Topic {
     /// A backend's state.
     Backend(String),
     /// A key that may have become free.
-    Key { namespace: String, name: String },
+    Key {
+        namespace: String,
+        name: String,
+    },
     /// An access token has become invalid.
     AccessTokens,
     /// A key's holder has changed.

@@ -51,7 +51,10 @@ impl Default for RequestOptions {
 pub(crate) enum AttemptOutcome {
     Answered,
     /// The service answered with an error.
-    Refused { kind: ApiErrorKind, retry_after_ms: Option<u64> },
+    Refused {
+        kind: ApiErrorKind,
+        retry_after_ms: Option<u64>,
+    },
     /// No connection was made, so nothing was sent.
     NotConnected,
     /// The request was sent, and then the connection broke or the attempt timed out.
@@ -65,7 +68,10 @@ pub(crate) enum AttemptOutcome {
 pub(crate) enum Decision {
     /// Return the answer, which may be a refusal.
     Done,
-    Retry { url: String, delay_ms: u64 },
+    Retry {
+        url: String,
+        delay_ms: u64,
+    },
     OutcomeUnknown,
     Unreachable,
 }

@@ -30,10 +30,7 @@ const END_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error("cannot listen on {address}: {error}")]
-    Listen {
-        address: SocketAddr,
-        error: io::Error,
-    },
+    Listen { address: SocketAddr, error: io::Error },
     #[error(transparent)]
     Certificate(#[from] TlsError),
     /// A token or certificate file for connecting to the controllers is unusable.

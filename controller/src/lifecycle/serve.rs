@@ -36,10 +36,7 @@ pub enum ServeError {
     #[error("--{0}")]
     Unexpected(#[from] FieldError),
     #[error("can't listen on {addr}: {error}; choose another address with --listen or --pub-listen")]
-    Listen {
-        addr: SocketAddr,
-        error: std::io::Error,
-    },
+    Listen { addr: SocketAddr, error: std::io::Error },
     #[error("this replica has failed: {0}")]
     Failed(String),
 }

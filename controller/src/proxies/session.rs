@@ -111,9 +111,7 @@ enum Done {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Life {
     Unknown,
-    Lives {
-        has_idle_limit: bool,
-    },
+    Lives { has_idle_limit: bool },
     Ended,
 }
 

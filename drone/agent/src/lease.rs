@@ -51,8 +51,14 @@ pub enum Duty {
         token: u64,
     },
     /// Terminate the backend gracefully. It is killed at the hard deadline.
-    SoftTerminate { backend: String, reason: TerminationReason },
-    HardTerminate { backend: String, reason: TerminationReason },
+    SoftTerminate {
+        backend: String,
+        reason: TerminationReason,
+    },
+    HardTerminate {
+        backend: String,
+        reason: TerminationReason,
+    },
 }
 
 /// The result of applying a granted renewal.

@@ -165,12 +165,20 @@ struct PendingRequest {
 }
 
 enum Phase {
-    Starting { call: Call, until: i64 },
+    Starting {
+        call: Call,
+        until: i64,
+    },
     /// The engine has started the container, and the guard is searching for its init.
-    Started { since: i64, looks: Looks },
+    Started {
+        since: i64,
+        looks: Looks,
+    },
     Running(Init),
     /// No process is left, and the guard is waiting for the exit code.
-    Ended { until: i64 },
+    Ended {
+        until: i64,
+    },
     /// The container must not run: the start has failed, or is given up.
     Discarding(Looks),
     /// No process is left, and the outcome has been reported.

@@ -35,7 +35,10 @@ pub enum Event {
         reply: oneshot::Sender<Option<i64>>,
     },
     /// A command runs in a backend, which therefore counts as in use.
-    InUse { backend: String, for_ms: i64 },
+    InUse {
+        backend: String,
+        for_ms: i64,
+    },
     /// An input for the agent from one of a backend's tasks.
     Learned(Input),
     /// A backend's directory or journal could not be created, so its port is free again.
@@ -67,6 +70,11 @@ pub enum SessionEvent {
         /// The low-priority queue for backend output, which is sent only while `sender` is empty.
         output: mpsc::Sender<MessageFromDrone>,
     },
-    Message { session: u64, message: MessageToDrone },
-    Lost { session: u64 },
+    Message {
+        session: u64,
+        message: MessageToDrone,
+    },
+    Lost {
+        session: u64,
+    },
 }

@@ -31,7 +31,9 @@ pub enum Socket {
     Stalled(u64),
     /// The connection is being opened, or the backend has closed it and the client has not yet.
     Changing,
-    Closed { ago_ms: u64 },
+    Closed {
+        ago_ms: u64,
+    },
 }
 
 /// The connection of a liveness probe.

@@ -18,10 +18,7 @@ const WELL_AGAIN_LIMITS: u64 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     #[error("the disk is full: {free} bytes are free, and {reserve} are reserved")]
-    Full {
-        free: u64,
-        reserve: u64,
-    },
+    Full { free: u64, reserve: u64 },
     /// A write has been in flight for too long, or was a moment ago.
     #[error("the disk is stuck: a write of {what} has been waiting for it (the longest: {ms} ms)")]
     Stuck {

@@ -15,9 +15,17 @@ pub enum Input {
     /// Only time has passed.
     Tick,
     /// A controller has answered the handshake. Sessions are numbered in the order of their handshakes.
-    Connected { session: u64, handshake: ControllerHandshake },
-    Message { session: u64, message: Box<MessageToDrone> },
-    Lost { session: u64 },
+    Connected {
+        session: u64,
+        handshake: ControllerHandshake,
+    },
+    Message {
+        session: u64,
+        message: Box<MessageToDrone>,
+    },
+    Lost {
+        session: u64,
+    },
     /// The result of [`Effect::Create`].
     Created {
         backend: String,
@@ -42,14 +50,19 @@ pub enum Input {
         told: Update,
     },
     /// An inherited backend's guard has exited before sending its greeting.
-    GuardEnded { backend: String },
+    GuardEnded {
+        backend: String,
+    },
     /// The result of [`Effect::EndLeft`].
     LeftEnded {
         backend: String,
         left: Left,
     },
     /// An observation from a backend's runtime or probes.
-    Observed { backend: String, observation: Observation },
+    Observed {
+        backend: String,
+        observation: Observation,
+    },
     /// A backend has failed its liveness check.
     NotLive {
         backend: String,
@@ -63,7 +76,9 @@ pub enum Input {
         quiet: BTreeSet<String>,
     },
     /// The result of [`Effect::KeepClusterId`].
-    ClusterIdKept { durable: bool },
+    ClusterIdKept {
+        durable: bool,
+    },
     /// Shut down gracefully, or immediately the second time.
     Stop,
     /// Exit for a reload, once the starts in progress have finished. The backends keep running, and their
@@ -106,11 +121,7 @@ pub enum Effect {
     /// Find a port for a backend and make its record durable.
     Create(Box<Spawn>),
     /// Start a backend whose record is durable.
-    Start {
-        spawn: Box<Spawn>,
-        address: SocketAddr,
-        desired: Desired,
-    },
+    Start { spawn: Box<Spawn>, address: SocketAddr, desired: Desired },
     /// Forward a backend's new desired state to its runtime.
     SetDesired { backend: String, desired: Desired },
     /// Durably record a termination request.
@@ -138,16 +149,9 @@ pub enum Effect {
     /// Kill a backend's guard and then its remaining processes, without a timeout.
     EndLeft { backend: String },
     /// Stop supervising a backend that is gone, and release its port.
-    Release {
-        backend: String,
-        address: Option<SocketAddr>,
-    },
+    Release { backend: String, address: Option<SocketAddr> },
     /// Start polling this backend's connections.
-    WatchConnections {
-        backend: String,
-        token: u64,
-        scan_target: ScanTarget,
-    },
+    WatchConnections { backend: String, token: u64, scan_target: ScanTarget },
     /// Poll once which of these draining backends have no connections.
     PollDraining(Vec<(String, ScanTarget)>),
     /// Store the cluster id durably.

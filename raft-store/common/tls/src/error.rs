@@ -13,16 +13,10 @@ const REISSUE: &str = "create one with `holdfast certs`, or with `openssl req -x
 pub enum TlsError {
     /// A file can't be read, or lacks the expected PEM section.
     #[error("{path}: {problem}", path = path.display())]
-    File {
-        path: PathBuf,
-        problem: String,
-    },
+    File { path: PathBuf, problem: String },
     /// The certificate and the key do not match, or are of an unsupported type.
     #[error("the certificate {path} can't be used: {problem}", path = path.display())]
-    Unusable {
-        path: PathBuf,
-        problem: String,
-    },
+    Unusable { path: PathBuf, problem: String },
 }
 
 impl TlsError {

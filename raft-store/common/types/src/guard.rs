@@ -78,13 +78,9 @@ pub enum Report {
         init_pid: i32,
     },
     /// The backend gets a cgroup instead of a PID namespace. Sent before the backend is started.
-    Grouped {
-        dir: PathBuf,
-    },
+    Grouped { dir: PathBuf },
     /// The backend has neither a PID namespace nor a cgroup, so its descendants are killed one by one.
-    Uncontained {
-        problem: String,
-    },
+    Uncontained { problem: String },
     /// The backend's main process is running.
     Started {
         /// The PID as the drone sees it.

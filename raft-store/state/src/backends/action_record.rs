@@ -27,7 +27,10 @@ pub enum PendingAction {
         token: u64,
         launch: Launch,
     },
-    Terminate { kind: TerminationKind, reason: TerminationReason },
+    Terminate {
+        kind: TerminationKind,
+        reason: TerminationReason,
+    },
 }
 
 /// The recipient to which a spawn may be sent.

@@ -95,9 +95,7 @@ pub enum Refusal {
     #[error("the cluster is not formed yet")]
     NotFormed,
     #[error("the key is held with another tag ({held:?})")]
-    TagMismatch {
-        held: String,
-    },
+    TagMismatch { held: String },
     #[error("the key is free and the request has no spawn_config")]
     NoSpawnConfig,
     #[error("no drone of that cluster and pool can accept a backend now")]
@@ -128,9 +126,7 @@ pub enum Refusal {
         "this cluster was restored from a backup; keys can be acquired in {} s, when every backend of the old cluster has \
          terminated", .wait_ms.div_ceil(1000)
     )]
-    Restored {
-        wait_ms: u64,
-    },
+    Restored { wait_ms: u64 },
     /// The replicas' states differ, and it is unknown which replica is right.
     #[error(
         "the controllers' checksums differ at log index {index} and no majority agrees, so no key can be acquired until an \

@@ -4,8 +4,12 @@ use bincode::{Decode, Encode};
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateRequest {
     /// Requests the lease to obtain the certificate. A retry with the same random `id` is idempotent.
-    Lease { id: String },
+    Lease {
+        id: String,
+    },
     /// Sets the TXT record that the certificate authority validates.
-    SetTxtRecord { txt_value: String },
+    SetTxtRecord {
+        txt_value: String,
+    },
     Release,
 }
