@@ -47,7 +47,7 @@ healthy 1
 follow 1 operating/operations "Look at the cluster"
 follow 1 operating/operations "Test failover"
 follow 1 operating/monitoring "Sign in"
-follow 1 reference/access "A new cluster with TLS and tokens"
+follow 1 operating/access "A new cluster with TLS and tokens"
 follow 1 operating/proxy "Run one"
 on 1 'holdfast certs plane.example.com >/dev/null; cp certs/plane.example.com.pem cert.pem; cp certs/plane.example.com-key.pem key.pem'
 on 1 "$(block operating/proxy "Run one" 2) &>proxy.log & echo \$! >pid"
@@ -132,17 +132,17 @@ follow 1 operating/drones "A machine that is dead"
 say "access.md: another cluster, without the units"
 for m in 1 2 3; do on "$m" 'systemctl stop holdfast-controller@1; : >.profile'; done
 on 1 'rm -r certs'
-follow 1 reference/access "A new cluster with TLS and tokens"
+follow 1 operating/access "A new cluster with TLS and tokens"
 for m in 2 3; do cp -r "$work"/1/root/{certs,bootstrap-token} "$work/$m/root/"; done
 for m in 1 2 3; do
-    on "$m" "$(block reference/access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
+    on "$m" "$(block operating/access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
     eventually "$m" "controller $m listens" 'grep listening log'
 done
 # In one shell, since they share variables.
 steps=$(
-    block reference/access "A new cluster with TLS and tokens" 3
-    block reference/access "A new cluster with TLS and tokens" 4
-    block reference/access "A new cluster with TLS and tokens" 5
+    block operating/access "A new cluster with TLS and tokens" 3
+    block operating/access "A new cluster with TLS and tokens" 4
+    block operating/access "A new cluster with TLS and tokens" 5
 )
 on 1 "$steps"
 on 1 'kill "$(cat pid)"'

@@ -134,7 +134,7 @@ async fn with_a_client_ca_only_its_certificates_reach_ctrl_and_all_reach_pub() {
 /// What the backend of [`Migration`] writes at its start.
 const OUTPUT: &str = "written before TLS";
 
-/// A cluster with access tokens and a backend, in which TLS is turned on as `docs/reference/access.md` says.
+/// A cluster with access tokens and a backend, in which TLS is turned on as `docs/operating/access.md` says.
 /// Its drone, its proxy and the command line have `--ca`, and keep their `http://` URLs.
 struct Migration {
     proxy: Process,
