@@ -96,19 +96,19 @@ check "one process has held the key through all this" "$(notes)" "$first"
 on 1 'mkdir /backups'
 follow 1 operating/backup "Make a backup"
 lose_disk 3
-follow 1 reference/backups "Without a majority"
-follow 1 reference/backups "Restore by hand"
-follow 1 reference/backups "Restore by hand" 2 && fail "access tokens were kept without consent"
+follow 1 operating/backup "Without a majority"
+follow 1 operating/backup "Restore by hand"
+follow 1 operating/backup "Restore by hand" 2 && fail "access tokens were kept without consent"
 said 'These access tokens will be valid'
-EDIT='s/--quarantine 60s/& --yes/' follow 1 reference/backups "Restore by hand" 2
+EDIT='s/--quarantine 60s/& --yes/' follow 1 operating/backup "Restore by hand" 2
 on 1 'systemctl start holdfast-controller@1'
-follow 1 reference/backups "Restore by hand" 3
+follow 1 operating/backup "Restore by hand" 3
 follow 1 operating/by-hand "6. Back up every hour"
 healthy
 
-follow 1 reference/backups "Start above the old fencing tokens"
+follow 1 operating/backup "Start above the old fencing tokens"
 for m in 2 3; do lose_disk "$m"; done
-EDIT='s/--quarantine 60s/& --yes/' follow 1 reference/backups "Start above the old fencing tokens" 2
+EDIT='s/--quarantine 60s/& --yes/' follow 1 operating/backup "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +[1-9][0-9]{15}"'
 
