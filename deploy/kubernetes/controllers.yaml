@@ -106,7 +106,7 @@ spec:
             - --peer-listen=0.0.0.0:7201
             - --advertise-url=https://$(POD).holdfast-peers.$(NAMESPACE).svc:7101
             - --advertise-peer=$(POD).holdfast-peers.$(NAMESPACE).svc:7201
-            # A cluster that runs without TLS turns it on in steps: see docs/reference/containers.md.
+            # A cluster that runs without TLS turns it on in steps: see docs/operating/containers.md.
             - --tls-cert=/etc/holdfast/holdfast.pem
             - --tls-key=/etc/holdfast/holdfast-key.pem
             - --peer-tls-cert=/etc/holdfast/holdfast.pem

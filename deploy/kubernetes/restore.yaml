@@ -1,4 +1,4 @@
-# A pod in which a backup is restored into the volume of holdfast-0. Apply it only for that, as docs/reference/containers.md says.
+# A pod in which a backup is restored into the volume of holdfast-0. Apply it only for that, as docs/operating/containers.md says.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

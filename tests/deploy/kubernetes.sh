@@ -137,7 +137,7 @@ check "only its owner can read the backup" "$(stat -Lc %a "$work/holdfast.backup
 in_cluster tokens create after-backup --role proxy >/dev/null
 old_cluster=$({ in_cluster cluster status --json || true; } | jq -er .cluster_id)
 
-follow reference/containers "Restore on Kubernetes"
+follow operating/containers "Restore on Kubernetes"
 check "the restore has left the volume of the backups" "$(kubectl get pvc holdfast-backups -o 'jsonpath={.status.phase}')" Bound
 eventually "three controllers vote" has_voters "1 2 3"
 [ "$(in_cluster cluster status --json | jq -r .cluster_id)" != "$old_cluster" ] || fail "the old cluster is back"
