@@ -69,7 +69,7 @@ const OF_ALL_BACKENDS: [(&str, &str); 12] = [
     ),
     (
         WITH_CODE,
-        "The read-only directory with [its template's code](drones.md#the-code-of-templates): \
+        "The read-only directory with [its template's code](../guides/code.md#code-on-the-drones): \
          `/run/holdfast-code`, in a container too. Set only if the template has code.",
     ),
     (
