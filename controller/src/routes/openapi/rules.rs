@@ -185,10 +185,14 @@ pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     import["properties"]["store"]["type"] = json!("string");
     add("import", "ImportFiles", &["store", "restart"], import);
 
-    let save = json!({"required": ["name"], "properties": {"checkpoint": checkpoint()}});
-    add("save", "SaveFiles", &["checkpoint"], save);
+    let mut save = json!({"required": ["name"], "properties": {"checkpoint": checkpoint()}});
+    save["not"] = both_given("checkpoint", "give_to");
+    add("save", "SaveFiles", &["checkpoint", "give_to"], save);
 
-    let mut forget = json!({"required": ["name", "checkpoint"], "properties": {"checkpoint": checkpoint()}});
-    forget["properties"]["checkpoint"]["type"] = json!("string");
+    // A save without a checkpoint's name is forgotten by its id.
+    let mut name_or_id = checkpoint();
+    name_or_id["type"] = json!("string");
+    name_or_id.as_object_mut().and_then(|rules| rules.remove("not"));
+    let forget = json!({"required": ["name", "checkpoint"], "properties": {"checkpoint": name_or_id}});
     add("forget", "ForgetSave", &["checkpoint"], forget);
 }
