@@ -9,7 +9,7 @@ use crate::{Arm, Containment, command_cgroup, isolation, processes, start_error,
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::{ForkResult, Pid, fork, getsid, setpgid};
+use nix::unistd::{ForkResult, Pid, fork, getpgid, setpgid};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::fs::File;
@@ -24,6 +24,8 @@ pub(crate) const EXIT_NOT_FOUND: i32 = 127;
 /// Longest wait for workers whose main process has died of SIGTERM. It equals systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
+/// Workers count as gone after this long without a sighting, since one scan can miss a forking process.
+const WORKER_UNSEEN_MS: i64 = 1_000;
 
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,33 +58,47 @@ pub struct Job {
 /// The time for which a job's other processes may outlive its main process.
 pub(crate) struct GracePeriod {
     /// When to call [`Self::is_over`] next.
-    pub(crate) until: i64,
-    /// The period is extended up to this time while a worker still runs.
+    pub(crate) next_check: i64,
+    ends_at: i64,
+    /// Until this time, a running worker postpones `ends_at`.
     clean_up_until: i64,
+    /// The process groups of workers: that of `holdfast run`, and the main process's own, if it made one.
+    worker_groups: [Option<Pid>; 2],
 }
 
 impl GracePeriod {
-    /// Returns true once the remaining processes must be killed. A worker is any process in the command's
-    /// session except the guard's `deputy`, so a daemon that has detached itself extends nothing.
+    /// Returns true once the remaining processes must be killed. The guard's `deputy` is not a worker.
     pub(crate) fn is_over(&mut self, now: i64, deputy: Option<Pid>) -> bool {
-        let is_worker = |pid| Some(pid) != deputy && getsid(Some(pid)) == getsid(None);
-        if (self.until..self.clean_up_until).contains(&now)
-            && let Ok(left) = processes::below(Pid::this().as_raw())
-            && left.iter().any(|process| is_worker(Pid::from_raw(process.pid)))
-        {
-            self.until = now + CLEAN_UP_POLL_MS;
+        if now < self.next_check {
+            return false;
         }
-        now >= self.until
+        let is_worker = |pid| {
+            Some(pid) != deputy && getpgid(Some(pid)).is_ok_and(|it| self.worker_groups.contains(&Some(it)))
+        };
+        if now < self.clean_up_until {
+            let left = processes::below(Pid::this().as_raw()).unwrap_or_default();
+            if left.iter().any(|process| !process.zombie && is_worker(Pid::from_raw(process.pid))) {
+                self.ends_at = self.ends_at.max(now + WORKER_UNSEEN_MS);
+            }
+            self.next_check = self.ends_at.min(now + CLEAN_UP_POLL_MS);
+        } else {
+            self.next_check = self.ends_at;
+        }
+        now >= self.ends_at
     }
 }
 
 impl Job {
-    /// Starts the grace period after the main process has exited, or has died of `signal`. A shell dies of
-    /// SIGTERM at once while its worker still cleans up, so that signal allows a longer period.
-    pub(crate) fn grace_period(&self, signal: Option<i32>) -> GracePeriod {
+    /// Starts the grace period after the process `main` has ended with the shell's exit code `code`. A shell
+    /// dies of SIGTERM at once while its worker still cleans up, so that code allows a longer period.
+    pub(crate) fn grace_period(&self, main: Pid, code: i32) -> GracePeriod {
         let now = boot_ms();
-        let clean_up_ms = if signal == Some(Signal::SIGTERM as i32) { CLEAN_UP_MS_MAX } else { 0 };
-        GracePeriod { until: now.saturating_add_unsigned(self.grace_ms), clean_up_until: now + clean_up_ms }
+        GracePeriod {
+            next_check: now,
+            ends_at: now.saturating_add_unsigned(self.grace_ms),
+            clean_up_until: if code == 128 + Signal::SIGTERM as i32 { now + CLEAN_UP_MS_MAX } else { now },
+            worker_groups: [getpgid(Some(Pid::parent())).ok(), Some(main)],
+        }
     }
 
     /// Contains later children, and returns the method, if any works. The process must have one thread.

@@ -250,8 +250,8 @@ impl Guard {
                     .is_err();
             }
             self.serve_commands();
-            let grace_ends = self.grace.as_ref().map(|grace| grace.until);
-            timer.arm(self.timeline.next_wake().into_iter().chain(grace_ends).min())?;
+            let grace_check = self.grace.as_ref().map(|grace| grace.next_check);
+            timer.arm(self.timeline.next_wake().into_iter().chain(grace_check).min())?;
             self.wait(input, signals, timer, output.as_mut())?;
         }
     }
@@ -370,8 +370,9 @@ impl Guard {
                 Ok(None) => return false,
                 Err(e) => return e.raw_os_error() == Some(libc::ECHILD),
             };
+            let shell_code = code.unwrap_or(128 + signal.unwrap_or(0));
             if let Some(commands) = &mut self.commands {
-                commands.take_exit(pid, code.unwrap_or(128 + signal.unwrap_or(0)));
+                commands.take_exit(pid, shell_code);
             }
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
@@ -392,7 +393,7 @@ impl Guard {
                 // Kill the remaining processes, except in a soft end, when all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
-                        Some(job) if !self.killing => self.grace = Some(job.grace_period(signal)),
+                        Some(job) if !self.killing => self.grace = Some(job.grace_period(pid, shell_code)),
                         _ => self.kill(),
                     }
                 }

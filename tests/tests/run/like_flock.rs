@@ -169,10 +169,12 @@ async fn a_worker_finishes_its_clean_up_after_sigterm_has_killed_its_shell_but_a
     let cluster = cluster().await;
     let worker =
         r#"$| = 1; $SIG{TERM} = sub { sleep 1; print "cleaned up\n"; exit }; print "up\n"; sleep 30"#;
-    let shell = r#"setsid sh -c 'trap "" TERM; sleep 20; echo survived' & perl -e "$0"; echo next"#;
+    // The daemon leaves a zombie in the command's process group.
+    let daemon = r#"fork or exit; POSIX::setsid(); $SIG{TERM} = "IGNORE"; sleep 20; print "survived\n""#;
+    let shell = r#"perl -MPOSIX -e "$1" & sleep 0.3; perl -e "$0"; echo next"#;
     for containment in containments() {
         let flags = ["--containment", containment, "--grace", "100ms"];
-        let job = Started::new(run(&cluster, &flags).args(["sh", "-c", shell, worker]));
+        let job = Started::new(run(&cluster, &flags).args(["sh", "-c", shell, worker, daemon]));
         kill(job.pid(), Signal::SIGTERM).unwrap();
         let (rest, status) = job.finish();
         assert_eq!((rest.as_str(), status.signal()), ("cleaned up\n", Some(libc::SIGTERM)), "{containment}");
