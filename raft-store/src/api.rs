@@ -88,7 +88,6 @@ pub struct Answer {
     pub outcome: Outcome,
     /// True if the outcome is replayed from an earlier proposal with the same idempotency key.
     pub replayed: bool,
-    /// Log index of the entry.
     pub index: u64,
     /// Cluster time of the entry, in milliseconds.
     pub cluster_time_ms: u64,
@@ -124,7 +123,6 @@ pub enum MemberRole {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberChanged {
     pub id: u64,
-    /// The member's role after the change.
     pub role: MemberRole,
     /// False if the membership already was as requested.
     pub changed: bool,
@@ -221,7 +219,7 @@ pub struct ReadPoint {
     /// Cluster time of the read in milliseconds: the leader's live clock for a linearizable read, that of the last
     /// applied entry for a local one.
     pub now_ms: u64,
-    /// Term of the leader that confirmed it (linearizable reads), or this replica's.
+    /// The term of the leader that confirmed the read, or this replica's term for a local read.
     pub term: u64,
     /// A lower bound on the log index that `view` reflects.
     pub applied: u64,
@@ -246,7 +244,6 @@ impl ReadPoint {
     }
 }
 
-/// The leader, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaderInfo {
     pub id: u64,
@@ -260,7 +257,7 @@ pub struct ChecksumStatus {
     pub state: ChecksumState,
     /// The log index at which `state` was determined, or 0 if nothing is known yet.
     pub index: u64,
-    /// Member id and checksum at that index, where members differ without a majority.
+    /// Each member's id and checksum at `index`, if the checksums differ and none has a majority.
     pub values: Vec<(u64, u64)>,
     /// Other members whose checksum differs from the majority's.
     pub differing: Vec<u64>,
@@ -285,7 +282,6 @@ pub enum ChecksumState {
 impl ChecksumState {
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Agrees, Self::Undecided, Self::Split, Self::Minority];
 
-    /// Returns the name used in the API and in metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
@@ -301,13 +297,12 @@ impl ChecksumState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherCluster {
     pub cluster_id: String,
-    /// A successor's peer address, or else the URL of the controller that connected to this one.
+    /// The peer address of a cluster restored from this one, or else the URL of the controller that called.
     pub address: String,
     /// True if the other cluster was restored from this one, false if this is the restored one.
     pub is_successor: bool,
 }
 
-/// A member, as this replica knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberStatus {
     pub id: u64,
@@ -341,7 +336,7 @@ pub struct NoLeader {
 }
 
 impl NoLeader {
-    /// In order: too few voters respond; they respond too slowly; an election or hand-over is pending.
+    /// The causes, in order: too few voters respond; they respond too slowly; a leader change is pending.
     pub const CAUSES: [&str; 3] = ["no_majority", "slow_majority", "electing"];
 }
 
@@ -350,12 +345,9 @@ pub struct ReplicaStatus {
     pub id: u64,
     pub term: u64,
     pub leader: Option<LeaderInfo>,
-    /// The reason why `leader` is `None`.
     pub no_leader: Option<NoLeader>,
     pub is_leader: bool,
-    /// The index of this replica's last log entry.
     pub last_log: u64,
-    /// The index of the last entry that this replica has applied.
     pub applied: u64,
     /// The log index of this replica's last snapshot.
     pub snapshot: u64,

@@ -56,8 +56,7 @@ pub enum BackupRefused {
 }
 
 impl Store {
-    /// Starts a backup of this replica's current state. Call [`Store::linearizable`] first to include every
-    /// acknowledged write.
+    /// Starts a backup. Call [`Store::linearizable`] first to include every acknowledged write.
     pub async fn backup(&self) -> Result<Backup, BackupRefused> {
         let permit = Arc::clone(&self.backups).try_acquire_owned().map_err(|_| BackupRefused::Busy)?;
         let state = self.replica.storage.state.clone();

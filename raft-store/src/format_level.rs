@@ -13,7 +13,7 @@ use holdfast_state::log::Command;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long to wait for a membership change that is in progress.
+/// How long a raise of the format level waits for a membership change that is in progress.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Raises the format level to `level` if this replica leads. Returns false if it already was at `level`.

@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// The timeout for applying a waiter's claim. The release's own deadline may have almost passed.
+/// The timeout for acquiring a just released lock for its next waiter. The release's own may be nearly over.
 const NEXT_CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// The backoff between attempts to reach a leader. A leader change refuses requests for a few milliseconds.
 const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
@@ -58,8 +58,8 @@ impl LeaderSearch {
     }
 }
 
-/// Refuses an acquisition early if checksums differ, even before the state records the split. Format levels
-/// are not checked here, because a lagging replica does not know the current one.
+/// Refuses an acquisition early if checksums differ, even before the state records that. Format levels are
+/// not checked here, because a lagging replica does not know the current one.
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
@@ -76,8 +76,8 @@ pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
     }
 }
 
-/// Returns an error if this replica's disk is unfit and waiting for a leader is futile: either it still leads
-/// after a lease without anyone taking over, or no time is `left`.
+/// Returns an error if this replica's disk is full or stuck and waiting for another leader is futile: no one
+/// has taken over within a leader lease, or no time is `left`.
 pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
     let leads = replica.election.leader() == Some(replica.id());
@@ -138,7 +138,7 @@ async fn propose_here(
     slot: Slot,
     deadline: Duration,
 ) -> Result<Answer, ProposeRefusal> {
-    // Refuse until the cluster is formed: the forming command anchors cluster time, and must be first.
+    // Refuse until the cluster is formed: the command that forms it sets cluster time, so it must be first.
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()
         || replica.checksums.is_stopped()
@@ -155,7 +155,7 @@ async fn propose_here(
         .await
 }
 
-/// Returns the entry to append behind `command`, if that releases a key for which a program waits.
+/// If `command` releases a lock that a program waits for, returns the entry that acquires it for the waiter.
 fn claim_behind(replica: &Replica, command: &Command) -> Option<Queued> {
     let NextClaim { proposal, proposed } = replica.next_claims.get()?(command)?;
     if replica.checksums.refusal().is_some() {
@@ -171,7 +171,7 @@ fn claim_behind(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // The claim needs no slot, because the release's slot bounds it too.
+    // The waiter's entry takes no admission slot: there is only one per release, which holds a slot.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 

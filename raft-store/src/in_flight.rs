@@ -1,8 +1,7 @@
 //! Admits a replica's own and forwarded proposals to their [lanes](crate::raft::lanes).
 //!
 //! A proposal first reserves memory, or is refused at once. Then it waits for a slot in its lane's window.
-//! Votes, heartbeats, replication and the leader's internal proposals (one of each kind at a time) bypass
-//! both.
+//! Raft's own messages and the leader's internal proposals (one of each kind at a time) bypass both.
 
 use crate::api::LeaderInfo;
 use crate::pace::Pace;
@@ -13,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Each lane's budget for pending proposals. Each is copied up to three times, so real use may be fourfold.
+/// Each lane's memory for pending proposals. A proposal is copied up to three times, so use may be fourfold.
 const MEMORY_KIB: [u32; 5] = [32 << 10, 8 << 10, 32 << 10, 8 << 10, 48 << 10];
 
 type Leader = watch::Receiver<Option<LeaderInfo>>;
@@ -23,12 +22,12 @@ pub struct InFlight {
     memory: Budget,
     /// Counts pending proposals: each holds one clone of this `Arc`.
     count: Arc<()>,
-    /// The lanes' windows for proposals that this replica appends as the leader.
+    /// Limits, per lane, the bytes of unapplied proposals that this replica has appended as the leader.
     appended: Budget,
-    /// The lanes' windows for forwarded proposals, so that one lane cannot flood a shared connection.
+    /// Limits, per lane, the bytes forwarded to the leader, so that one lane cannot flood their connection.
     forwarded: Budget,
     own_requests: Pace,
-    /// Paces proposals from followers. Drones prefer the leader, so these cause work in its runtime too.
+    /// Throttles proposals from followers, since they also cause work for the drones connected to the leader.
     requests_of_peers: Pace,
 }
 
@@ -89,7 +88,7 @@ impl Admitted<'_> {
         let began = tokio::time::Instant::now();
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
         let taken = async {
-            // Gathered proposals were paced as one request, and a wait here would split their group.
+            // Do not throttle proposals of one batch: it was throttled as a whole, and a wait would split it.
             if from == to && self.lane == Lane::Requests && !is_gathering() {
                 self.pace.begin().await;
             }
@@ -111,8 +110,7 @@ pub async fn replaced(mut leader: Leader, id: u64) {
 }
 
 /// Runs a forwarded request to completion, holding its slot even if the caller is cancelled, since the leader
-/// still has the proposal. `replaced` frees the slot early, so that a silent leader does not block its
-/// successor.
+/// still has the proposal. `replaced` frees the slot early, so that a silent leader blocks no successor.
 pub async fn forward<T: Send + 'static>(
     slot: Slot,
     replaced: impl Future<Output = ()> + Send + 'static,

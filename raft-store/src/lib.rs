@@ -53,8 +53,7 @@
 //! 6. *Replicas agree*: an entry's effect depends only on the entry and the state; membership, position and
 //!    writes of a batch commit together.
 //! 7. *Bounded*: proposals, frames, batches, connections and queues have named limits beside their use.
-//! 8. *Unknown outcomes are reported as unknown*: [`ProposeError`] distinguishes "certainly not done" from
-//!    "possibly done".
+//! 8. *Unknown outcomes are reported as such*: [`ProposeError`] tells "not done" from "possibly done".
 
 mod api;
 mod backup;

@@ -105,8 +105,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Publishes the applied membership. Must not run concurrently with apply: combined with the used ids of
-    /// a later membership, a new member would appear removed.
+    /// Publishes the applied membership. Must not run while entries are applied: a member whose id a later
+    /// entry has marked as used would appear removed.
     fn publish_members(&self, membership: &StoredMembership) -> io::Result<()> {
         let view = holdfast_tables::View(&self.state);
         let used = view.member_ids().map_err(io_error)?;
@@ -229,7 +229,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !installed? {
             return Ok(());
         }
-        // The effects of the skipped entries are unknown, so wake every waiter to recheck.
+        // The effects of the entries that the snapshot skips are unknown, so wake every waiter to recheck.
         self.applier.wakeups.tell(&[Wakeup::Everything]);
         Ok(())
     }

@@ -60,7 +60,6 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// The result of opening a data directory.
 pub enum Opened {
     Member(Store),
     /// A process that is not a member yet, and waits to be assigned a member id.
@@ -108,7 +107,7 @@ impl Store {
         replica.life.tasks.spawn(leader_duties::run(replica.clone()));
         replica.life.tasks.spawn(compare::run(replica.clone()));
         replica.life.tasks.spawn(successors::run(replica.clone(), in_flight.clone()));
-        // Run on the readers' runtime, so that a group costs one cross-thread wakeup, not one per read.
+        // Confirm reads on the readers' runtime, so that a batch of them costs one cross-thread wakeup.
         let (reads, read_groups) = read_queue();
         replica.life.tasks.spawn(confirm_read_groups(replica.clone(), read_groups));
         // The disk watch gets its own thread, because it monitors the raft thread too.
@@ -374,13 +373,13 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
     }
 }
 
-/// Keeps the connections for bulky proposals open and tested, which saves a failover up to three round trips.
+/// Keeps the connections for non-renewal proposals open, which saves a failover up to three round trips.
 async fn keep_bulk_connections(replica: &Replica) {
     let timing = replica.election.timing;
     loop {
         let clients =
             replica.election.links().into_keys().filter_map(|id| replica.client_for(Lane::Requests, 0, id));
-        // A request that times out closes a dead connection.
+        // Send a request without effect, whose timeout closes the connection if it is dead.
         join_all(
             clients.map(|client| async move { client.request(&Request::MayLead, timing.steady()).await }),
         )
@@ -392,7 +391,7 @@ async fn keep_bulk_connections(replica: &Replica) {
 /// Publishes the current leader to subscribers, and fails the replica if openraft has failed.
 async fn watch_leader(replica: Arc<Replica>) {
     let metrics = replica.raft.metrics();
-    // The metrics are already current when a role change wakes this task, since both share one thread.
+    // The metrics are already current when a role change wakes this task, since openraft shares its thread.
     let mut role = RoleChanges::of(&replica.raft);
     let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();

@@ -73,8 +73,7 @@ fn unexpected<T>(reply: &Reply) -> Result<T, MemberError> {
     Err(MemberError::OutcomeUnknown(format!("the leader answered {reply:?}")))
 }
 
-/// Sends `request` to the leader, or calls `here` if this replica leads. Retries until `deadline`, so the
-/// request must be idempotent.
+/// Sends an idempotent `request` to the leader, or calls `here` on the leader. Retries until `deadline`.
 ///
 /// The leader is first confirmed by a majority. A leader that has unknowingly lost its majority would append
 /// an entry that takes effect whenever the majority returns.
@@ -109,7 +108,7 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // Retry: the earlier attempt may itself be the pending change, or the cause of the objection.
+            // Retry: an earlier attempt, whose outcome is unknown, may itself be causing this refusal.
             Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
             definite => return definite,
         }

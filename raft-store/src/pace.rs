@@ -1,9 +1,8 @@
 //! Backpressure that starts requests no faster than the runtime drains its run queue.
 //!
 //! A renewal passes through that queue five times. When the CPU is saturated, hundreds of clients make each
-//! pass take 100 ms or more, which the log's lanes cannot fix. So only [`AHEAD_MAX`] requests start per pass,
-//! and the others wait outside the queue. A started request holds no permit, so slow commits and long waits
-//! do not lower the rate.
+//! pass take 100 ms or more. So only [`AHEAD_MAX`] requests start per pass, and the others wait outside the
+//! queue. A started request holds no permit, so slow commits and long waits do not lower the rate.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -11,11 +10,11 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Most requests that start during one pass through the run queue.
+/// Most requests that start in the time that a task needs to pass through Tokio's run queue.
 const AHEAD_MAX: usize = 32;
 /// Permits are returned in halves, so that requests keep starting while one half is pending.
 const HALF: usize = AHEAD_MAX / 2;
-/// The timeout for a pass, so that a leader whose runtime is stuck still accepts forwarded proposals.
+/// The longest wait for a pass through the run queue, so that a stuck runtime still admits peers' proposals.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
 /// Admits requests in FIFO order. Requests from outside the runtime need a separate `Pace`, because permits
@@ -28,7 +27,7 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// Panics outside of a runtime.
+    /// Creates a limiter for the current Tokio runtime. Panics outside of one.
     pub fn of_this_runtime() -> Self {
         let permits = Arc::new(Semaphore::new(AHEAD_MAX));
         Self { runtime: Handle::current(), permits, begun: AtomicUsize::new(0) }
@@ -39,7 +38,7 @@ impl Pace {
         self.begin_many(1).await;
     }
 
-    /// Like [`Self::begin`], for work that counts as `requests` requests, capped at half a pass.
+    /// Like [`Self::begin`], for work that counts as `requests` requests, capped at half of all permits.
     pub async fn begin_many(&self, requests: usize) {
         let requests = requests.clamp(1, HALF);
         let Ok(permit) = self.permits.acquire_many(requests as u32).await else { return };
@@ -60,8 +59,8 @@ impl Pace {
             });
             return;
         }
-        // Spawn the marker task from another thread, so that it joins the end of the global queue like tasks
-        // woken by a commit. A worker would put it in its local queue, which has priority.
+        // Measure the queue with a marker task. Spawn it from another thread, so that it joins the end of the
+        // global queue like tasks woken by a commit, and not a worker's local queue, which has priority.
         let runtime = self.runtime.clone();
         self.runtime.spawn_blocking(move || {
             let (passed, wait) = mpsc::channel::<()>();

@@ -100,7 +100,7 @@ impl PeerServer {
                 let mut naming = self.replica.naming.clone();
                 let members = self.replica.metrics().membership_config;
                 if members.membership().nodes().next().is_some() {
-                    // The cluster is formed, so hide the init, which the caller might otherwise repeat.
+                    // Omit the arguments of the finished `cluster init`, or the caller might rerun it.
                     naming.founding = None;
                 }
                 let identity = endpoint.me.disk.identity;
@@ -138,7 +138,7 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Poll `until_refuted` first: it records the greeting, the only purpose of some connections.
+            // Poll `until_refuted` first, so that it records the greeting even if the peer closes at once.
             biased;
             refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
@@ -167,7 +167,7 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Check the membership, so that a bogus sender id cannot grow the map.
+                    // Send the waiting peer the commit index now. Skip bogus ids, which would grow the map.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }

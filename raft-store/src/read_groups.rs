@@ -1,4 +1,4 @@
-//! Linearizable reads share their confirmations, as [proposals](crate::raft::proposal_queue) share their commits.
+//! Batches linearizable reads, so that they share one confirmation of leadership by a quorum.
 //!
 //! A confirmation proves that its index covers every entry committed before it began. It therefore serves all
 //! reads that arrived earlier, but no later read. If none is in flight, a read starts one without waiting.
@@ -18,7 +18,7 @@ type Reader = oneshot::Sender<Option<ReadIndexReply>>;
 #[derive(Clone)]
 pub struct ReadQueue(mpsc::UnboundedSender<Reader>);
 
-/// The receiving end of the queue, which batches reads and confirms each batch.
+/// The receiving end of the queue, which batches reads and has the leader confirm each batch.
 pub struct ReadGroups(mpsc::UnboundedReceiver<Reader>);
 
 pub fn read_queue() -> (ReadQueue, ReadGroups) {
@@ -27,7 +27,7 @@ pub fn read_queue() -> (ReadQueue, ReadGroups) {
 }
 
 impl ReadQueue {
-    /// Waits for a confirmation that begins after this call. Returns `None` on failure or shutdown.
+    /// Waits for a read index that the leader confirms after this call. `None` on failure or shutdown.
     pub async fn confirmed(&self) -> Option<ReadIndexReply> {
         let (reader, result) = oneshot::channel();
         self.0.send(reader).ok()?;
@@ -36,7 +36,7 @@ impl ReadQueue {
 }
 
 impl ReadGroups {
-    /// Calls `confirm` once per group, until all senders are dropped. `confirm` must have its own timeout.
+    /// Calls `confirm`, which needs its own timeout, once per batch of reads until all senders are dropped.
     pub async fn run<C: RaftTypeConfig, F: Future<Output = Option<ReadIndexReply>> + Send>(
         mut self,
         confirm: impl Fn() -> F,

@@ -43,19 +43,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member is out of touch after this multiple of its normal time without an acknowledgement.
+/// A member counts as unreachable after this multiple of its normal time without an acknowledgement.
 const IN_TOUCH_FACTOR: u32 = 4;
 
 pub type Metrics = RaftMetrics<TypeConfig>;
 
-/// The callback that [`crate::store::Store::serve_relayed`] sets.
+/// Handles a message from another member's controller ([`crate::store::Store::serve_relayed`]).
 pub type RelayHandler = Box<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
 /// An authenticated connection to another member, for use by the controller that embeds this replica.
 pub type Channel = holdfast_tls::Stream<tokio::net::TcpStream>;
-/// The callback that [`crate::store::Store::serve_channels`] sets.
+/// Handles a connection from another member's controller ([`crate::store::Store::serve_channels`]).
 pub type ChannelHandler = Box<dyn Fn(Channel) -> BoxFuture<'static, ()> + Send + Sync>;
-/// The callback that [`crate::store::Store::guard_voters`] sets.
+/// Returns why a change of voters must wait, if it must ([`crate::store::Store::guard_voters`]).
 pub type VoterGuard = Arc<dyn Fn(u64, &[u64]) -> Option<String> + Send + Sync>;
 
 pub struct Storage {
@@ -81,11 +81,11 @@ pub struct Replica {
     pub leader_link: Arc<LeaderLink>,
     /// Connections for ordinary requests to peers.
     pub clients: RpcClients,
-    /// Connections for [bulky](Lane::is_bulky) proposals, which must not delay renewals and reads.
+    /// Connections for the proposals that must not delay renewals and reads ([`Lane::is_bulky`]).
     pub bulk_clients: RpcClients,
     /// Connections for pulses, votes and heartbeats, which must not wait behind proposals.
     pub election_clients: Arc<RpcClients>,
-    /// Connections for relayed messages, thousands of which may wait for seconds.
+    /// Connections for messages between controllers, thousands of which may wait seconds for a response.
     pub relay_clients: RpcClients,
     pub relay_handler: OnceLock<RelayHandler>,
     pub next_claims: OnceLock<NextClaimSource>,
@@ -102,7 +102,6 @@ pub struct Replica {
     pub formed: AtomicBool,
     /// Serializes membership changes.
     pub changing: tokio::sync::Mutex<()>,
-    /// The replica's tasks, cancellation token and fatal error.
     pub life: Lifetime,
 }
 

@@ -26,9 +26,7 @@ pub struct StoreMetrics {
     pub is_leader: bool,
     pub leader: Option<u64>,
     pub term: u64,
-    /// The index of this replica's last log entry.
     pub last_log: u64,
-    /// The index of the last entry that this replica has applied.
     pub applied: u64,
     /// The log index of this replica's last snapshot.
     pub snapshot: u64,
@@ -51,7 +49,7 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Renewals later than halfway between `renew` and `soft_terminate`. No two replicas count the same.
+    /// Renewals past halfway from their due time to the backend's SIGTERM. Only one replica counts each.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.
@@ -59,7 +57,6 @@ pub struct StoreMetrics {
     pub checksums: ChecksumStatus,
     /// The reason, if any, why this replica must not lead.
     pub unfit: Option<&'static str>,
-    /// The fatal error, if this replica has failed.
     pub failed: Option<String>,
 }
 
@@ -240,7 +237,7 @@ impl Store {
                 last_log: if *member == id {
                     metrics.last_log_index
                 } else {
-                    // Omit the position of an unreachable member: if its disk was lost, that is stale.
+                    // Omit an unreachable member's log index, which is stale if its disk was lost.
                     let reached = !problems.contains_key(member);
                     let replicated = if reached { metrics.replication.as_ref() } else { None };
                     replicated.and_then(|r| r.get(member).copied().flatten()).map(|at| at.index)

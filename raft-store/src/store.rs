@@ -92,8 +92,8 @@ impl Store {
         }
     }
 
-    /// Runs `work`, and commits the proposals of each of its polls together. The caller must [pace](crate::Pace) `work`,
-    /// which must propose to no other store.
+    /// Runs `work`, and commits together all proposals that it makes in one poll of its future. The caller
+    /// must [pace](crate::Pace) `work`, which must propose to no other store.
     pub async fn in_one_group<T>(&self, work: impl Future<Output = T>) -> T {
         // Disable Tokio's cooperative budget, which would end a poll after a few dozen proposals.
         let mut work = std::pin::pin!(tokio::task::coop::unconstrained(work));
@@ -192,8 +192,8 @@ impl Store {
         self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
-    /// Sets a callback that the leader calls before it appends each command. A claim that `next` returns is
-    /// committed with the command. `next` must not block or hold this store.
+    /// Sets a callback that the leader calls before it appends each command. `next` may return a lock
+    /// waiter's acquisition, which is committed with the command. It must not block or hold this store.
     pub fn hand_over_locks(&self, next: impl Fn(&Command) -> Option<NextClaim> + Send + Sync + 'static) {
         self.replica.next_claims.get_or_init(|| Box::new(next));
     }
@@ -215,8 +215,7 @@ impl Store {
     }
 
     /// Sets a check that the leader runs before it promotes or removes a voter. `guard` gets that member and
-    /// the sorted voters after the change, and returns a reason to wait, if any. It may block, but not hold
-    /// this store.
+    /// the sorted new voters, and returns any reason to wait. It may block, but not hold this store.
     pub fn guard_voters(&self, guard: impl Fn(u64, &[u64]) -> Option<String> + Send + Sync + 'static) {
         self.replica.voter_guard.get_or_init(|| Arc::new(guard));
     }

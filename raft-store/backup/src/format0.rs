@@ -29,8 +29,7 @@ pub(crate) fn header(bytes: &[u8]) -> Option<Header> {
     decode::<OldHeader>(bytes).ok().map(Into::into)
 }
 
-/// Builds the backup header for a data directory. `member` is the row [`MEMBER`], and `meta` reads the
-/// state's meta table.
+/// Builds a data directory's backup header. `member` is the row [`MEMBER`]; `meta` reads the meta table.
 pub fn header_of_state(
     member: &[u8],
     meta: impl Fn(&[u8]) -> Result<Vec<u8>, StateError>,
@@ -61,12 +60,12 @@ pub fn header_of_state(
 /// such entries that it cannot commit.
 pub fn is_dispensable(entry: &[u8]) -> bool {
     const COMMAND_AT: usize = 20;
-    // Registrations, heartbeats, sweeps, ticks, drones' batches, and time limits. If a backend's last report
-    // is skipped, it counts as lost.
+    // The tags of registrations, heartbeats, sweeps, ticks, drones' batches, and time limits. A backend whose
+    // last report is skipped counts as lost.
     const COMMANDS: [u8; 6] = [6, 7, 13, 14, 15, 16];
     match entry {
         [1, 1, ..] => entry.get(COMMAND_AT).is_some_and(|it| COMMANDS.contains(it)),
-        // The blank entry of a new leader.
+        // Match the blank entry that a new leader appends.
         _ => entry.starts_with(&[1, 0]),
     }
 }

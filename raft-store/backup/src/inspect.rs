@@ -18,7 +18,7 @@ pub struct Summary {
     pub cluster_id: String,
     /// Id of the member that made the backup.
     pub member: u64,
-    /// Log index of the state. No token in it is larger.
+    /// Log index of the backed-up state. No fencing token in that state is larger.
     pub index: u64,
     pub term: u64,
     /// The cluster time of the state, in milliseconds.
@@ -29,7 +29,7 @@ pub struct Summary {
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The cluster time at which a restored cluster was formed, which continues that of `restored_from`.
+    /// When a restored cluster was formed. Its cluster time continues from that of `restored_from`.
     #[serde(skip)]
     pub formed_at_ms: Option<u64>,
     /// Peer addresses by member id.
@@ -38,7 +38,7 @@ pub struct Summary {
     pub lease: LeaseConfig,
     /// The cluster's ceiling on ttls.
     pub max_ttl_ms: u64,
-    /// The remaining quarantine, if the backed-up cluster was itself recently restored.
+    /// How much longer the backed-up cluster refused acquisitions because it had itself just been restored.
     pub quarantine_left_ms: u64,
     /// The running checksum at `index`. In JSON it is hexadecimal text, since a number would lose precision.
     #[serde(serialize_with = "hexadecimal")]

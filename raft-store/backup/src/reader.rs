@@ -37,7 +37,6 @@ pub enum BackupError {
 struct Frames<R> {
     source: R,
     at: u64,
-    /// The hash of all bytes read so far.
     hash: Sha256,
 }
 
@@ -157,7 +156,7 @@ impl<R: Read> Reader<R> {
         self.trailer.as_ref().map(|trailer| trailer.sha256)
     }
 
-    /// Returns the next rows, or `None` at the end of an intact backup. They are sorted unless converted.
+    /// Returns the next rows, or `None` at the end of an intact backup. Only format 0 yields unsorted rows.
     pub fn next_rows(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
         if self.trailer.is_some() {
             return Ok(None);

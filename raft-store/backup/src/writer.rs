@@ -43,7 +43,7 @@ impl Writer {
         (this, bytes)
     }
 
-    /// Adds a row, and returns the frame once it is full. Fails if the row exceeds a frame; no record does.
+    /// Adds a row, and returns the frame once it is full. Fails if the row is too large for any frame.
     pub fn row(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<Option<Vec<u8>>, String> {
         let bytes = ROW_HEADER_BYTES + key.len() + value.len();
         if bytes >= FRAME_BYTES_MAX - FRAME_BYTES {

@@ -14,7 +14,7 @@ use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::free_key;
 use holdfast_tables::StateError;
 
-/// Like [`crate::acquire_lock`], but a retry with the same claim `id` gets the same token.
+/// Acquires a lock like [`crate::acquire_lock`], but a retry with the same claim `id` gets the same token.
 pub fn claim_lock(
     cx: &mut EntryContext<impl Platform>,
     lock: &Lock,

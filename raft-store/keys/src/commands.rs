@@ -16,13 +16,13 @@ pub struct Lock {
 /// The acquisition that a `Command::Withdraw` cancels.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Withdrawal {
-    /// The controller that served this attempt never responded with the token.
+    /// Cancels one attempt, because the controller that served it never responded with the token.
     Attempt {
         attempt: u64,
         /// The attempt's `Idempotency-Key`. Its record is deleted when the key is freed.
         recorded_as: Option<String>,
     },
-    /// The client has given up all attempts of this claim.
+    /// Cancels all attempts of the request with this claim id, because the client has given up.
     Claim(u128),
 }
 
@@ -34,7 +34,7 @@ pub struct LockToken {
     pub token: u64,
 }
 
-/// An entry of the expiry index.
+/// An entry of the expiry index, naming a key that a sweep frees if it has expired.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct SweepKey {
     /// The expiry under which the index has the key. Renewals do not update it.
@@ -48,11 +48,11 @@ pub struct SweepKey {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewRound {
     pub own_ttl_ms: Option<u64>,
-    /// The round's serial before the proposer read its members.
+    /// The [`crate::Round::serial`] that the proposer saw, to detect that keys have joined or left since.
     pub serial: u64,
     /// The [ids](RenewKey::id) of the keys that leave the round without being renewed.
     pub leave: Vec<String>,
-    /// How many members must remain after those in `leave` have left.
+    /// How many keys must remain in the round once those in `leave` have left.
     pub members: u32,
 }
 
@@ -60,11 +60,11 @@ pub struct RenewRound {
 pub struct RenewKey {
     /// The id of a backend, or the name of a lock.
     pub id: String,
-    /// `None` from a Plane drone, which has no tokens. A lock client must give one.
+    /// The fencing token. Required for a lock; `None` from a drone of the Plane project, which has none.
     pub token: Option<u64>,
 }
 
-/// A client instance that renews locks of one namespace in rounds.
+/// A client instance that renews many locks of one namespace with one write ([`crate::Round`]).
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LockClient {
     pub namespace: String,
@@ -78,7 +78,7 @@ impl<'a> From<&'a LockClient> for Renewer<'a> {
     }
 }
 
-/// One step of a batched renewal: a whole round, or a list of keys.
+/// One step of a batched renewal: all keys of a [`crate::Round`], or a list of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum RenewStep {
     Round(RenewRound),

@@ -8,7 +8,7 @@ use holdfast_tables::{
 };
 use holdfast_types::planted::{Bug, planted, wall_ms};
 
-/// The `cx` of every rule: the transaction, the entry's position and time, and the cluster-wide records.
+/// What applying a log entry needs: the transaction, the entry's position and time, and cluster-wide records.
 pub struct EntryContext<'s, 'b, P> {
     pub txn: &'s mut Txn<'b>,
     pub at: Position,
@@ -23,7 +23,7 @@ pub struct EntryContext<'s, 'b, P> {
     pub checksums: ChecksumsRecord,
     /// The restored cluster that has replaced this one. While set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
-    /// True if the outcome is a replay of an earlier attempt of the same request.
+    /// True if the entry is a retry, and only repeats the outcome of an earlier attempt of the same request.
     pub replayed: bool,
     pub platform: P,
     pub(crate) tally: Tally,

@@ -42,7 +42,7 @@ pub enum KeyChange {
     Released,
     /// The holder did not renew the key in time.
     Expired,
-    /// The holder resumes from the last save, if any. Changes that `drone` had not saved are lost.
+    /// The key's files resume from their last save, if any. Changes that `drone` had not saved are lost.
     FilesResumed {
         drone: String,
         from: Option<Save>,
@@ -63,7 +63,7 @@ pub enum LockEnd {
     /// The holder missed a deadline, ended its work, and released the key before it expired.
     GivenBack,
     Expired,
-    /// A request stopped the holder, or prevented the renewal that it then missed.
+    /// A request stopped the lock's holder, or forbade its renewals so that it lost the lock.
     Stopped {
         has_expired: bool,
     },
@@ -74,7 +74,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns the number of the first event after position `after` (log index, event within that entry).
     /// Returns `None` if later events may have been overwritten, or if `after` precedes a restore.
     fn key_event_after(&self, after: (u64, u32)) -> Result<Option<u64>, StateError> {
-        // The original cluster may have had events after the backup that this one lacks.
+        // The cluster that was backed up may have had later events, which this restored one lacks.
         if self.restored()?.is_some_and(|restored| after.0 < restored.index) {
             return Ok(None);
         }

@@ -9,22 +9,22 @@ pub const KEYS_HELD_FOR_LOCK_MAX: u64 = 2_000_000;
 pub const KEY_EVENTS_KEPT_DEFAULT: u32 = 65_536;
 /// Tokens stay below 2^53, so that JSON readers that use doubles keep them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
-/// Most leases in a page (about 8 KiB with generated ids). Further keys are renewed in their own rows.
+/// Most keys in a lease page (about 8 KiB with generated ids). Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;
-/// Most bytes of ids in a page, which is rewritten on every release. Only long lock names reach this.
+/// Most bytes of ids in a lease page, which every release rewrites. Only long lock names reach this.
 pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
-/// Most rounds of one drone or client. Keys of further ttls are renewed by name.
+/// Most renewal rounds (one per ttl) of a drone or client. Keys with further ttls are renewed individually.
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
-/// Most drones and clients whose rounds one sweep entry examines.
+/// Most drones and clients whose renewal rounds one expiry sweep examines.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// Limits a sweep entry's work on expired rounds to rewriting all pages of this many renewers.
+/// An expiry sweep stops dissolving renewal rounds after rewriting this many drones' worth of lease pages.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
-/// Most pages that one sweep entry reads.
+/// Most lease pages that one expiry sweep reads.
 pub const SWEEP_PAGES_MAX: usize = 256;
-/// Most keys that one sweep entry lists, and most paged keys that it frees.
+/// Most keys that one expiry sweep's log entry names, and most keys that it frees from lease pages.
 pub const SWEEP_KEYS_MAX: usize = 512;
-/// Pages over which the leases of a drone or a client are spread. With more, a round of renewals touches more
-/// rows. With fewer, each release and each single renewal writes more bytes.
+/// How many rows (lease pages) hold the key expiries of one drone or client. With more, renewing all keys
+/// touches more rows. With fewer, each release and each single renewal writes more bytes.
 pub const PAGES_PER_DRONE: u8 = 16;
 const _: () = assert!(LEASES_PER_PAGE_MAX * holdfast_types::limits::NAME_BYTES_MAX <= PAGE_ID_BYTES_MAX);
 const _: () = assert!(LEASES_PER_PAGE_MAX <= SWEEP_KEYS_MAX, "a sweep frees whole pages");

@@ -20,7 +20,7 @@ use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Acquires a free key. Refuses a held key even to its holder, which only a token could identify.
+/// Acquires a free key. Refuses a held key even to its holder, since a name does not prove who is asking.
 pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {
     let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
     grant_if_free(cx, lock, held, None)
@@ -60,7 +60,7 @@ pub(crate) fn grant_if_free<P: Platform>(
     Ok(Ok(Grant { token, lease }))
 }
 
-/// Extends a lock by its ttl, keeping its token. Enforces invariant 4.
+/// Extends a lock by its ttl, keeping its token. Never revives an expired lock (invariant 4).
 pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> KeyResult<Grant> {
     let Some((mut key, expiry_ms)) = find_lock(cx, held)? else { return Ok(Err(KeyRefusal::NotHolder)) };
     if key.expires_at_ms <= cx.now_ms {
@@ -96,7 +96,7 @@ pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<
     Ok(true)
 }
 
-/// Like [`unlock`], for a holder that has missed a deadline. Only the recorded event differs.
+/// Releases a lock like [`unlock`], but records that its holder gave it up after missing a deadline.
 pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     release_as(cx, &held.namespace, &held.name, &key, LockEnd::GivenBack)?;

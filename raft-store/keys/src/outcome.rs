@@ -16,7 +16,7 @@ pub struct Grant {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyRefusal {
-    /// `holder` is a backend's id, a program's name, or the owner of a reservation.
+    /// The key is taken. `holder` is a backend's id, a program's name, or the owner of a reservation.
     Held {
         holder: String,
     },
@@ -30,7 +30,7 @@ pub enum KeyRefusal {
     NotExpired,
     /// The requested ttl is invalid. The string says why.
     Lease(String),
-    /// See [`crate::KEYS_HELD_FOR_LOCK_MAX`].
+    /// New locks are refused, because [`crate::KEYS_HELD_FOR_LOCK_MAX`] keys are held.
     TooManyKeys,
     /// The cluster was restored from a backup, and the old cluster's holders may run for another `wait_ms`.
     Restored {
@@ -64,7 +64,7 @@ pub enum KeyNotice {
 pub struct Tally {
     /// Keys that expired instead of being released. Each indicates a lost drone or program.
     pub expired_keys: u64,
-    /// Keys renewed later than halfway between their `renew` and `soft_terminate` deadlines.
+    /// Keys renewed late: past halfway from when the renewal was due to when the backend would get SIGTERM.
     pub late_renewals: u64,
 }
 
@@ -76,11 +76,11 @@ pub enum RenewOutcome {
     Prevented,
     /// The backend does not hold its key under this drone and token, or the key has expired.
     NotHolder,
-    /// There is no such backend, or the lock is in a page of another client.
+    /// There is no such backend, or another client renews this lock.
     Unknown,
     /// Renewed for the key's own ttl, in milliseconds.
     RenewedFor(u64),
-    /// Like [`Self::Prevented`], but permanent: the lock was stopped.
+    /// Renewal is refused permanently, because a request has stopped the lock.
     Stopped,
 }
 
@@ -95,7 +95,7 @@ impl RenewOutcome {
     }
 }
 
-/// The renewal of a key, or of the members of a round.
+/// A notice that one key, or every key of a [`crate::Round`], was renewed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Renewal {
     pub key: RenewedKey,
@@ -110,14 +110,14 @@ pub enum RenewedKey {
         name: String,
         token: u64,
     },
-    /// A backend's key. Pages lack its name, and looking that up only for watchers would slow down apply.
+    /// A backend's key, identified by backend id: looking up the key's name would slow down every renewal.
     OfBackend {
         id: String,
         token: u64,
     },
-    /// All members of a round. Watchers look them up with `View::renewed_keys`, outside apply.
+    /// All keys of a renewal round. Watchers list them afterwards with `View::renewed_keys`.
     OfRound {
-        /// The renewer's key in `rounds` ([`crate::Renewer::row`]).
+        /// The row key of the renewing drone or client in the table `rounds` ([`crate::Renewer::row`]).
         row: Vec<u8>,
         own_ttl_ms: Option<u64>,
     },

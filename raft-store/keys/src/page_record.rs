@@ -30,7 +30,7 @@ pub struct PagedLease {
     /// The id of the backend that holds it, or the name of a lock.
     pub id: PagedId,
     pub token: u64,
-    /// A member of a round may expire later: see [`crate::Rounds::expiry_of`].
+    /// The key's own expiry. In a renewal round it may expire later: see [`crate::Rounds::expiry_of`].
     pub expires_at_ms: u64,
     pub renewable: Renewable,
 }
@@ -44,12 +44,12 @@ pub enum Renewable {
     Yes,
     /// Renewable for the key's own ttl, in milliseconds.
     For(u64),
-    /// Renewable as a member of the renewer's round of this ttl. `None` is the cluster's default ttl.
+    /// Renewable together with the other keys in the [`crate::Round`] of this ttl. `None` is the default ttl.
     InRound(Option<u64>),
 }
 
 impl Renewable {
-    /// Returns the value for a renewable key that is not in a round.
+    /// Returns the value for a key that may be renewed, but is not in a renewal round.
     pub(crate) fn granted(own_ttl_ms: Option<u64>) -> Self {
         own_ttl_ms.map_or(Self::Yes, Self::For)
     }
@@ -62,10 +62,10 @@ impl PagedLease {
 }
 
 impl LeasePage {
-    /// The index time of a page whose keys are all in rounds, so that no sweep visits it.
+    /// The time in the expiry index of a page that needs no sweep, because renewal rounds cover all its keys.
     pub const NEVER: u64 = u64::MAX;
 
-    /// Returns the earliest expiry among the page's keys that are not in a round.
+    /// Returns the earliest expiry among the page's keys that are not in a renewal round.
     pub fn due_at_ms(&self) -> u64 {
         let alone = self.leases.iter().filter(|lease| !lease.is_in_round());
         alone.map(|lease| lease.expires_at_ms).min().unwrap_or(Self::NEVER)

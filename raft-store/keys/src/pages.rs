@@ -6,10 +6,10 @@
 //!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
 //! ```
 //!
-//! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round.
-//! Renewals leave that entry stale, a sweep advances it, and a lease that expires sooner moves it back.
-//! Sweeps delete empty pages. A page that had only members of rounds is never swept, so it is deleted with
-//! its last lease.
+//! Each page has one entry in the index `page_expiry`, no later than the first expiry of its keys outside
+//! renewal rounds. Renewals leave that entry stale, a sweep advances it, and a lease that expires sooner
+//! moves it back. Sweeps delete empty pages, but never visit a page that had only keys in rounds, so such a
+//! page is deleted with its last lease.
 
 use crate::context::EntryContext;
 use crate::page_record::{LeasePage, PagedLease, Renewable};
@@ -50,7 +50,7 @@ pub fn invalidate_renewability(
     change_lease(cx, renewer, id, |leases, at| leases[at].renewable = Renewable::NeedsCheck)
 }
 
-/// Takes lease `id` out of its round and applies `change` to it. Does nothing if no page has the lease.
+/// Takes lease `id` out of its renewal round and applies `change` to it. Does nothing if no page has it.
 pub(crate) fn change_lease(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,

@@ -13,7 +13,7 @@ pub trait Platform: Sized {
     /// Looks up a backend by the id that a drone's renewal names. Must find every backend that holds a key.
     fn backend_lease(cx: &EntryContext<Self>, id: &str) -> Result<Option<BackendLease>, StateError>;
 
-    /// Called after a key is unlocked, withdrawn, revoked or expired. A backend that held it is lost.
+    /// Called after a key is unlocked, withdrawn, revoked or expired. A backend that held it counts as lost.
     fn key_freed(
         cx: &mut EntryContext<Self>,
         namespace: &str,

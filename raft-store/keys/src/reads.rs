@@ -1,4 +1,4 @@
-//! Reads of keys, with their current expiry resolved from pages and rounds.
+//! Reads of keys. A key's current expiry may be in its lease page or renewal round, so those are read too.
 
 use crate::commands::SweepKey;
 use crate::limits::PAGES_PER_DRONE;
@@ -11,7 +11,7 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use std::collections::btree_map::{BTreeMap, Entry};
 
-/// Most rows that a prefix search across namespaces reads beyond its limit. Wasted if all names match.
+/// Most rows that a prefix search across namespaces reads beyond its limit, since some may not match.
 const EXTRA_ROWS_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
             if let Some(expires_at_ms) = PageExpiries::read(self, renewer, id)?.of(id, key.token) {
                 return Ok(Some(KeyRecord { expires_at_ms, ..key }));
             }
-            // The key may have been freed between the two reads. Missing the same token twice is corruption.
+            // The key may have been freed meanwhile. If its page lacks it twice, that is corruption.
             if missed.replace(key.token) == Some(key.token) {
                 return Err(damaged(format!("key {name:?} is not in its page")));
             }
@@ -53,7 +53,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::LeasePages, row_key)
     }
 
-    /// Returns all pages of `renewer`, each with its row key.
+    /// Returns all lease pages of a drone or client, each with its row key.
     fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let start = renewer.row();
         let end = renewer.numbered_page(PAGES_PER_DRONE);
@@ -70,7 +70,7 @@ pub impl<R: ReadState> View<R> {
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
-    /// Returns keys whose index entry is due at `now_ms`. Some may have been renewed. Excludes paged keys.
+    /// Returns the keys due at `now_ms` in the expiry index, which omits paged keys. Some may be renewed.
     fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
         let rows = self.0.scan(Table::KeyExpiry, &[], Some(&row_keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
@@ -139,7 +139,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// A lease page and its renewer's rounds, which together give the current expiries of the page's keys.
+/// A lease page and its owner's renewal rounds, which together give the current expiries of the page's keys.
 struct PageExpiries {
     rounds: Rounds,
     page: LeasePage,
@@ -147,8 +147,8 @@ struct PageExpiries {
 
 impl PageExpiries {
     fn read(view: &View<impl ReadState>, renewer: Renewer, id: &str) -> Result<Self, StateError> {
-        // Read the rounds first. This yields an expiry that the key really had, even if it joins or leaves a
-        // round between the two reads.
+        // Read the renewal rounds before the page. This yields an expiry that the key really had, even if it
+        // joins or leaves a round between the two reads.
         let rounds = view.rounds(renewer)?;
         Ok(Self { rounds, page: view.lease_page(&renewer.page(id))?.unwrap_or_default() })
     }

@@ -15,13 +15,13 @@ pub struct KeyRecord {
     pub token: u64,
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
-    /// Stale in the stored row of a [paged](Self::paged) key. [`holdfast_tables::View`] resolves it.
+    /// The expiry. Stale as stored if a [lease page](Self::paged) has the key; reads fill in the current one.
     pub expires_at_ms: u64,
     /// The key's time in the expiry index, or [`Self::PAGED`]. Renewals leave it stale; sweeps advance it.
     pub indexed_at_ms: u64,
-    /// Set if a `Command::Claim` acquired the key.
+    /// The request that acquired the lock, if it is one that can be retried (`Command::Claim`).
     pub claim: Option<Claim>,
-    /// The id of the [`crate::LockClient`] whose page has this lock.
+    /// The id of the [`crate::LockClient`] that renews this lock in one of its lease pages.
     pub client: Option<u128>,
     /// True if the program releases this lock itself when its work ends, so an operator should not.
     pub is_managed: bool,
@@ -33,7 +33,8 @@ pub struct KeyRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Claim {
     pub id: u128,
-    /// The attempt that acquired the key, until the first renewal. Until then, no other attempt can have handed out the token.
+    /// The request attempt that acquired the key, and so far the only one that can have handed out the token.
+    /// The first renewal clears it.
     pub only_attempt: Option<u64>,
 }
 
@@ -53,7 +54,7 @@ pub enum KeyHolder {
 }
 
 impl KeyRecord {
-    /// The `indexed_at_ms` of a key that has left the expiry index for a page. No key expires at this time.
+    /// The `indexed_at_ms` of a key whose expiry has moved to a lease page. No key expires at this time.
     pub const PAGED: u64 = 0;
 
     pub fn is_paged(&self) -> bool {
@@ -76,7 +77,7 @@ impl KeyRecord {
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Records that the holder has renewed and so has its token. The acquiring attempt then cannot withdraw.
+    /// Records that the holder has renewed and so has its token. A failed attempt can then not free the key.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim
             && !planted(Bug::ReceivedLockIsWithdrawn)

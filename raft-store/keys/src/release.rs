@@ -10,7 +10,7 @@ use crate::record::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
 
-/// Frees a key whose holder has ended or given it up. Does not notify the platform, which is the caller.
+/// Frees a key whose holder has ended or given it up. Unlike `free_key`, it calls no `Platform` hook.
 pub fn release(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -20,7 +20,7 @@ pub fn release(
     release_as(cx, namespace, name, key, LockEnd::Released)
 }
 
-/// Like [`release`], but records `reported` as a lock's end, unless the lock has expired or was stopped.
+/// Frees a key. A lock's event gives `reported` as its end, unless the lock has expired or was stopped.
 pub(crate) fn release_as(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,
@@ -51,7 +51,7 @@ pub(crate) fn release_as(
     Ok(())
 }
 
-/// Frees a key, and notifies the platform.
+/// Frees a key, and notifies the layer that runs backends through [`Platform::key_freed`].
 pub(crate) fn free_key<P: Platform>(
     cx: &mut EntryContext<P>,
     namespace: &str,
@@ -62,7 +62,7 @@ pub(crate) fn free_key<P: Platform>(
     P::key_freed(cx, namespace, name, key)
 }
 
-/// Frees a key whose lease has expired. Enforces invariant 3.
+/// Frees a key whose lease has expired. Never frees it early (invariant 3).
 pub(crate) fn expire(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

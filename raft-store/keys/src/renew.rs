@@ -1,4 +1,4 @@
-//! Renews many keys at once, by name or as a round, and prevents renewals.
+//! Renews many keys at once, from a list or as a whole [`crate::Round`], and forbids renewals.
 
 use crate::commands::{RenewKey, RenewRound};
 use crate::context::EntryContext;
@@ -17,14 +17,14 @@ use holdfast_types::planted::{Bug, planted};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// Whether keys that are renewed by name also join their renewer's rounds.
+/// Whether individually listed keys also join a [`crate::Round`], so that one write can renew them next time.
 #[derive(PartialEq)]
 pub enum RenewMode {
     RenewOnly,
     JoinRounds,
 }
 
-/// Renews keys by name. Reads and writes each page once at most.
+/// Renews the listed keys. Reads and writes each lease page once at most.
 pub fn renew_keys(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -42,7 +42,8 @@ pub fn renew_keys(
         let stored = cx.view().lease_page(&row_key)?;
         let is_new = stored.is_none();
         let mut page = stored.unwrap_or_default();
-        // Joining needs the page's index time, because leaving the round may move that entry back.
+        // Keys join a renewal round only if their page's time in the expiry index is known, because leaving
+        // the round may have to lower that time.
         let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
         for &(_, at) in of_page {
             let item = &items[at];
@@ -84,7 +85,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // The proposer then renews by name, which gives each key its own refusal.
+        // The proposer then retries with a list of the keys, so that each key gets its own refusal.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
@@ -118,7 +119,7 @@ pub fn renew_round(
     }
     let lease = cx.cluster()?.lease.or_ttl(own_ttl_ms);
     if is_late(cx, renewer, round.expires_at_ms, &lease) {
-        // Members may have been renewed by name since.
+        // Check each key, since some may have been renewed individually after the round's last renewal.
         for member in cx.view().members(renewer, own_ttl_ms)? {
             count_if_late(cx, renewer, member.expires_at_ms.max(round.expires_at_ms), &lease);
         }
@@ -186,7 +187,7 @@ fn renew_by_records<P: Platform>(
             backend_ttl_ms
         }
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
-            // Never move a lock between clients: readers rely on that, and it would cost a write per key.
+            // Never move a lock to another client: readers rely on that, and each move costs a write.
             if key.is_paged() && key.client != client {
                 return Ok(RenewOutcome::Unknown);
             }

@@ -1,4 +1,4 @@
-//! The owner of lease pages and rounds, and the row keys under which they are stored.
+//! Identifies the drone or client that renews a set of keys, and builds the row keys of its records.
 
 use crate::limits::PAGES_PER_DRONE;
 use holdfast_tables::row_keys;
@@ -23,7 +23,7 @@ impl From<i32> for Renewer<'_> {
 }
 
 impl<'a> Renewer<'a> {
-    /// Returns the renewer's row key in `rounds`.
+    /// Returns the row key of this drone or client in the table `rounds`.
     pub fn row(self) -> Vec<u8> {
         match self {
             Self::Drone(id) => row_keys::drone(id),

@@ -6,7 +6,7 @@ use holdfast_tables::codec::OneVersion;
 
 impl OneVersion for Rounds {}
 
-/// A row of `rounds`. The renewer's [pages](crate::LeasePage) say which keys are members.
+/// The renewal rounds of one drone or client. Its [pages](crate::LeasePage) say which keys are in each.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Rounds {
     /// One round per ttl, and at most [`crate::ROUNDS_PER_DRONE_MAX`].
@@ -18,7 +18,7 @@ pub struct Rounds {
 /// Keys that one write renews together. A member expires at the later of its own expiry and the round's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Round {
-    /// `None` for the cluster's default ttl.
+    /// The ttl of the round's keys, or `None` for the cluster's default ttl.
     pub own_ttl_ms: Option<u64>,
     pub expires_at_ms: u64,
     pub members: u32,

@@ -22,7 +22,7 @@ use crate::round_record::{Round, Rounds};
 use holdfast_tables::{StateError, Table, damaged};
 use holdfast_types::planted::{Bug, planted};
 
-/// Adds a just renewed key to the round of its ttl, creating the round if needed. Returns whether it joined.
+/// Adds a just renewed key to the renewal round of its ttl, which it may create. Returns whether it joined.
 pub(crate) fn join_round(
     cx: &EntryContext<impl Platform>,
     rounds: &mut Rounds,
@@ -45,7 +45,7 @@ pub(crate) fn join_round(
     true
 }
 
-/// Takes a key out of its round, if it is in one. The caller writes the rounds and the page.
+/// Takes a key out of its renewal round, if it is in one. The caller must store `rounds` and the key's page.
 pub(crate) fn leave_round(
     cx: &EntryContext<impl Platform>,
     rounds: &mut Rounds,

@@ -1,5 +1,4 @@
-//! Frees expired keys in bounded batches. Sweeps only reclaim space and wake waiters: an expired key can be
-//! acquired without one.
+//! Frees expired keys in bounded batches, to reclaim space and wake waiters. No acquisition waits for this.
 
 use crate::commands::SweepKey;
 use crate::context::EntryContext;
@@ -18,7 +17,7 @@ use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// Frees expired keys in pages, in rounds, and in `seen`, which the proposer read from the expiry index.
+/// Frees the expired keys of lease pages, renewal rounds and `seen`, the proposer's read of the expiry index.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
     for key in seen.iter().take(SWEEP_KEYS_MAX) {
         sweep_key(cx, key)?;
@@ -52,7 +51,7 @@ fn sweep_key(cx: &mut EntryContext<impl Platform>, seen: &SweepKey) -> Result<()
     Ok(())
 }
 
-/// Dissolves expired rounds, and indexes their renewers' remaining rounds by their next expiry.
+/// Dissolves expired renewal rounds, and reindexes the remaining rounds of the same drones and clients.
 fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> {
     let end = row_keys::after_time(cx.now_ms);
     let pages = usize::from(PAGES_PER_DRONE);
@@ -67,7 +66,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // Count a client's actual pages: clients can be numerous, with a few locks each.
+                // Charge a client at most one page per lock, since there may be many clients with few locks.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

@@ -1,4 +1,4 @@
-//! Resolves a checksum split by the operator's choice of the correct value.
+//! Resolves replicas' differing checksums, when none has a majority, by the operator's choice of one.
 //!
 //! ```text
 //!   the leader has the accepted checksum? ─no─▶ hand over to a voter that has it, which is asked then
@@ -72,7 +72,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
             ),
         ));
     }
-    // Merge the recorded checksums with any that were learned since.
+    // Merge the checksums recorded in the state with those that peers have reported since.
     let mut values = split.values.clone();
     for (member, seen) in state.values_at(me, &replica.checksums.seen(), index) {
         if let Err(at) = values.binary_search_by_key(&member, |(known, _)| *known) {
@@ -113,7 +113,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
         write(replica, ChangeMembers::RemoveVoters(wrong.clone()), *effective.log_id()).await?;
     }
     if !split.values.iter().any(|(_, seen)| *seen == value) {
-        // Record the newly learned value first, because only a recorded value can be accepted.
+        // Record the checksum in the state first, because only a recorded one can be accepted.
         decide(replica, Command::ChecksumSplit { index, values: values.clone() }).await?;
     }
     let changed = decide(replica, Command::AcceptChecksum { index, value }).await?;

@@ -9,9 +9,8 @@
 //!                                                                               the leader records it for all
 //! ```
 //!
-//! *Undecided* lasts at most [`UNDECIDED_MAX`], after which missing values are given up. Acquisitions are
-//! refused at once, but only a lasting difference is persisted, so a briefly lagging follower leaves no
-//! trace.
+//! *Undecided* lasts at most [`UNDECIDED_MAX`], after which missing checksums are given up. Acquisitions are
+//! refused at once, but only a lasting difference is persisted, since a follower may just lag.
 //!
 //! A snapshot would spread a wrong state to its receiver. A replica therefore sends one only after a majority
 //! has confirmed its state, unless too few respond ([`crate::cluster_view::checksums`]). It sends none while
@@ -46,7 +45,7 @@ const UNDECIDED_MAX: Duration = Duration::from_secs(10);
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a diverged replica waits for its stop marker to become durable before it stops anyway.
 const MARK_DEADLINE: Duration = Duration::from_secs(5);
-/// The timeout for committing the record of a split. The leader retries at its next poll.
+/// The timeout for committing the record that checksums differ. The leader retries at its next poll.
 const RECORD_DEADLINE: Duration = Duration::from_secs(2);
 
 /// The checksums and the membership, as read from the local state.
@@ -103,7 +102,7 @@ struct Watch {
     /// The time of the last exchange, and this replica's newest checksum index at that time.
     asked: Option<(Instant, u64)>,
     undecided_since: Option<Instant>,
-    /// True if the split note has changed in memory and is not on disk yet.
+    /// True if the local note that checksums differ has changed in memory, and is not on disk yet.
     note_unwritten: bool,
     said: Option<ChecksumState>,
 }
@@ -235,8 +234,8 @@ async fn ask_all(replica: &Replica, state: &State) {
     }
 }
 
-/// Updates and persists the local note of a split, and returns it. The note keeps this replica refusing
-/// acquisitions across restarts, even if no leader has recorded the split.
+/// Updates, persists and returns the local note that checksums differ without a majority. The note keeps this
+/// replica refusing acquisitions across restarts, even if no leader has recorded the difference.
 async fn keep_note(
     replica: &Replica,
     note: Option<Note>,
@@ -246,7 +245,7 @@ async fn keep_note(
     unwritten: &mut bool,
 ) -> Option<Note> {
     let settled = |note: &Note| {
-        // Once a split is recorded in the state, only an operator can end it.
+        // Once a checksum split is recorded in the replicated state, only an operator can end it.
         record.split.is_none()
             && (record.accepted.is_some_and(|accepted| accepted.index >= note.index)
                 || matches!(verdict, Verdict::Agrees { index } if *index >= note.index))
@@ -275,7 +274,7 @@ async fn keep_note(
     wanted
 }
 
-/// If this replica leads, proposes a record of the split with all known checksums.
+/// If this replica leads, proposes an entry that records the members' differing checksums.
 async fn record(replica: &Replica) -> Result<(), StateError> {
     // Take the lock before reading the state, so as not to race with an operator's decision.
     let Ok(_alone) = replica.changing.try_lock() else { return Ok(()) };
@@ -381,7 +380,7 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
             tracing::warn!("leadership was not handed over in time; the others elect a leader");
         }
     };
-    // Run both concurrently, so that a slow disk does not delay the hand-over.
+    // Write the stop marker and hand over leadership concurrently, so that a slow disk delays no hand-over.
     tokio::join!(mark, lead_away);
     replica.life.fail(why);
     // Shut Raft down at once, so that the replica neither votes nor stores while the process exits.

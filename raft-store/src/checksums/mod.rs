@@ -1,4 +1,4 @@
-//! Replicas compare their checksums (invariant 6).
+//! Replicas compare checksums of their states, to detect that one has diverged (invariant 6).
 
 pub mod accept;
 pub mod compare;

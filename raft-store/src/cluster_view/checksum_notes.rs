@@ -8,10 +8,10 @@ use std::path::Path;
 
 /// The marker file of a permanently stopped replica. It contains the reason.
 const STOPPED: &str = "STOPPED-FOR-GOOD";
-/// The file in which a replica persists the [`Note`] of a split.
+/// The file in which a replica persists its [`Note`] that checksums differ.
 const NOTE: &str = "CHECKSUMS-DIFFER";
 
-/// The split that a replica has learned of.
+/// A replica's local record that the members' checksums differ and none has a majority.
 pub type Note = ChecksumSplit;
 
 /// Returns the reason if the replica in `dir` was stopped permanently. Any content counts as a marker.
@@ -29,7 +29,7 @@ pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
     })
 }
 
-/// Reads the note of a split, if there is one. Fails if it is corrupt.
+/// Reads the note that checksums differ, if there is one. Fails if it is corrupt.
 pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     let path = dir.join(NOTE);
     let Some(bytes) = if_there(std::fs::read(&path))? else { return Ok(None) };

@@ -23,7 +23,7 @@ pub struct Checksums {
     pub agreed: watch::Sender<u64>,
     /// True once this replica has diverged and stopped permanently.
     pub stopped: AtomicBool,
-    /// The last index of a snapshot that is waiting for confirmation, or 0.
+    /// The last index of a snapshot that waits for a majority to confirm its checksum, or 0.
     awaited: AtomicU64,
 }
 
@@ -34,7 +34,7 @@ pub struct KnownChecksums {
     pub status: ChecksumStatus,
     /// The index, if any, at which checksums are known to differ without a majority.
     pub split: Option<u64>,
-    /// True if the split is recorded in the state, so that `apply` itself refuses acquisitions.
+    /// True if the differing checksums are recorded in the state, so that `apply` refuses acquisitions.
     pub recorded: bool,
     pub note: Option<Note>,
 }
@@ -90,14 +90,14 @@ impl Checksums {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Returns the refusal for acquisitions during a split that the state has not recorded yet.
+    /// Returns the refusal for acquisitions while checksums differ and the state has not recorded that yet.
     pub fn refusal(&self) -> Option<Refusal> {
         let seen = self.seen();
         if seen.recorded { None } else { seen.split.map(|index| Refusal::ChecksumsDiffer { index }) }
     }
 
-    /// Fails if this replica must not send a snapshot that ends at index `end`. A confirmed snapshot is
-    /// allowed even during a split: its receiver replays the log itself, and so adds an independent checksum.
+    /// Fails if this replica must not send a snapshot that ends at index `end`. One that a majority confirmed
+    /// is allowed even while checksums differ: its receiver replays the log, and so adds its own checksum.
     pub fn check_sending(&self, end: u64) -> Result<(), String> {
         if self.is_stopped() {
             return Err(

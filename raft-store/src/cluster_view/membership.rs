@@ -40,7 +40,7 @@ pub struct MembershipView {
     awaits: Mutex<Option<(u64, String)>>,
     /// The log index of the effective membership.
     index: AtomicU64,
-    /// Whether this member led at its last check.
+    /// Whether this member was the leader when this cache was last updated.
     leads: AtomicBool,
 }
 

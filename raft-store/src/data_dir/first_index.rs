@@ -8,13 +8,13 @@ use holdfast_keys::TOKEN_MAX;
 /// How far the log skips ahead if the clock is wrong: more entries than can follow any backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
-/// Returns the first log index. `known` is the largest known token, and both times are wall-clock times.
+/// Returns a restored log's first index. `known` is the largest known token; both times are wall-clock times.
 pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     let (clock, jumped) = (now_ms.saturating_mul(1000), known.saturating_add(INDEX_JUMP));
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Use the clock even if `jumped` is larger, which could exceed the first index of the next restore.
+        // Prefer the clock even to a larger `jumped`, since a later restore could begin below `jumped`.
         _ => clock,
     }
 }

@@ -4,8 +4,7 @@ use crate::state::directory::tidy as tidy_state;
 use std::io;
 use std::path::Path;
 
-/// Deletes partial snapshot downloads, and states and snapshots that are not current. Fails if a replica is
-/// using `data_dir`.
+/// Deletes partial snapshot downloads, and outdated states and snapshots. Fails if `data_dir` is in use.
 pub fn remove_leftovers(data_dir: &Path) -> io::Result<()> {
     let _lock = lock_dir(data_dir).map_err(io::Error::other)?;
     let (snapshots, state) = (data_dir.join("snapshots"), data_dir.join("state"));

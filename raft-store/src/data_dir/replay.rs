@@ -58,8 +58,7 @@ pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Pa
     }
 }
 
-/// Visits the entries after `applied` and before the index `end`. An error always concerns an index before
-/// `end`.
+/// Visits the entries after `applied` and before index `end`. Any error is about an index before `end`.
 fn each_entry(
     log_dir: &Path,
     applied: Option<LogId>,

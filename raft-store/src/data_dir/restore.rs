@@ -71,7 +71,7 @@ pub struct RestoreOptions {
     pub member_id: u64,
     /// A lower bound for new tokens, in case a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
-    /// The minimum quarantine, for when another restore has raised the ceiling since the backup was made.
+    /// How long to refuse acquisitions at least, in case the longest ttl was raised after the backup.
     pub quarantine_ms: u64,
     /// Overrides the backup's lease durations.
     pub lease: Option<LeaseConfig>,
@@ -82,7 +82,6 @@ pub struct RestoreOptions {
     pub keeps_admins: bool,
 }
 
-/// The result of a successful restore.
 #[derive(Debug, Clone)]
 pub struct Restored {
     pub backup: Summary,
@@ -96,9 +95,9 @@ pub struct Restored {
     pub quarantine_ms: u64,
     /// Names of the access tokens that were carried over.
     pub access_tokens: Vec<String>,
-    /// How many kept keys are started once the quarantine is over.
+    /// How many kept (always running) keys get a backend once acquisitions are allowed again.
     pub kept_keys: u64,
-    /// The URLs of the stores for files that the old cluster owned. The new one must take them over.
+    /// The URLs of the old cluster's stores for saved files. The new cluster must take them over.
     pub files_stores: Vec<String>,
 }
 
@@ -183,7 +182,7 @@ struct Plan {
     /// The backup's bytes, if the source is a data directory rather than a file.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// The backup's format level, so that members of its version can join. A ceiling may raise it.
+    /// The backup's format level, so that its version can join. Allowing longer ttls may need a higher one.
     format_level: u32,
     lease: LeaseConfig,
     max_ttl_ms: Option<u64>,
@@ -235,7 +234,7 @@ impl Plan {
         })
     }
 
-    /// Writes the state. Returns the access tokens' names, the number of kept keys and the stores' URLs.
+    /// Writes the state. Returns the access tokens' names, the number of kept keys and the file stores' URLs.
     fn write_state(
         &self,
         options: &RestoreOptions,
@@ -321,9 +320,8 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency
 ///   records, cluster id, token secret, revocations of keys' tokens, and the built-in store's required saves.
 ///
-/// Idempotency records are dropped because a replay would return a backend that is gone. The token secret is
-/// dropped because revocations after the backup are lost; this invalidates all old connection tokens and key
-/// URLs.
+/// A replayed idempotency record would return a backend that is gone. The token secret is dropped because
+/// revocations after the backup are lost; this invalidates all old connection tokens and key URLs.
 struct Carry<'a> {
     options: &'a RestoreOptions,
     /// The names of the access tokens that are carried over.
@@ -364,7 +362,7 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the backup status, or the next backup could start afresh on an unmounted disk.
+            // Keep the record of past backups, by which the next one detects that its disk is not mounted.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -450,7 +448,7 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Keep the drone's store: a take-over must wait for the drone, which may have unsaved files.
+                // Keep the drone's file store, since taking it over must wait for unsaved files.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {
@@ -514,7 +512,7 @@ impl<'a> Carry<'a> {
             && !admin_digest.as_ref().is_some_and(is_replaced)
     }
 
-    /// Returns the first access token and the rows of `meta`. Call it after all other rows.
+    /// Returns the rows of the new admin token and of the table `meta`. Call it after all other rows.
     fn meta(self, plan: &Plan) -> Result<Vec<TableRow>, StateError> {
         let (Some(cluster), Some(mut progress)) = (self.cluster, self.progress) else {
             return Err(StateError::Damaged("there is no cluster record".to_owned()));

@@ -12,9 +12,9 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(50);
 /// A member counts as slow if it needs this many times as long as another to reach a quorum.
 const SLOW_FACTOR: u32 = 4;
-/// A looser [`NEAR`] for the leader's own links. The hysteresis keeps leadership from flapping.
+/// Replaces [`NEAR`] as the round-trip limit for the leader's own links, so that leadership does not flap.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
-/// How long a member that was slow only while it led is not chosen as a leader for its speed.
+/// For this long, a member that handed over because leading slowed it down is not chosen again for its speed.
 const WAS_SLOW_FOR: Duration = Duration::from_secs(3_600);
 /// The limit on the factor by which inconclusive elections lengthen the timeout, to allow for slow disks.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
@@ -48,12 +48,12 @@ impl Voters {
         links.values().map(|link| link.round_trip).chain([Duration::ZERO]).filter(suffices).min()
     }
 
-    /// Like [`Self::round_trip`], but ignores narrow links.
+    /// Like [`Self::round_trip`], but ignores narrow links, which pass only small messages.
     fn wide_round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
         self.round_trip_over(me, links, |link| !link.is_narrow)
     }
 
-    /// Drops narrow links, unless no voter is known to reach a quorum without them.
+    /// Drops narrow links, which pass only small messages, unless no voter reaches a quorum without them.
     pub fn usable(&self, me: u64, mut links: Links) -> Links {
         let others = links.iter().map(|(id, link)| (*id, link.pulse.quorum));
         let mut quorums = others.chain([(me, self.wide_round_trip(me, &links))]);
@@ -99,7 +99,7 @@ pub enum Action {
 
 #[derive(Debug)]
 pub struct Decision {
-    /// The pulse to send. The caller fills in `number`, `stable_index` and `hears`.
+    /// The status message for the peers. The caller fills in `number`, `stable_index` and `hears`.
     pub pulse: Pulse,
     pub leader: Option<u64>,
     pub action: Option<Action>,
@@ -113,7 +113,7 @@ pub struct Decider {
     /// How many terms have begun since there was a leader.
     elections: u32,
     electing_until: Duration,
-    /// This member does not stand before this time, after a failed election or a stall.
+    /// This member does not stand for election before this time, after a lost election or a process pause.
     cooldown_until: Duration,
     /// A measure of commit progress, and the time since which it has not advanced while an entry waits.
     progress: Option<(u64, Duration)>,
@@ -123,7 +123,7 @@ pub struct Decider {
     outranked: Option<(Duration, u64)>,
     /// The term and the start time of this member's last hand-over.
     handed_over: Option<(u64, Duration)>,
-    /// The time and quorum latency of a hand-over for slowness. Cleared if this member stays slow.
+    /// When this member handed over for being slow, and its quorum latency then. Cleared if it stays slow.
     was_slow: Option<(Duration, Duration)>,
 }
 
@@ -133,14 +133,14 @@ fn is_far_faster(one: Option<Duration>, other: Option<Duration>) -> bool {
     other >= SLOW && (other >= one.saturating_mul(SLOW_FACTOR) || (one <= NEAR && other > NEAR_FOR_LEADER))
 }
 
-/// Computes [`Pulse::reach`] from this member's `quorum` latency and its links within `near`.
+/// Counts the voters that this member could serve as leader ([`Pulse::reach`]), over links within `near`.
 fn reach(own: &Own, quorum: Option<Duration>, links: &Links, near: Duration) -> usize {
     let serves = |link: &Link| link.round_trip <= near && link.pulse.quorum.is_some_and(|its| its <= NEAR);
     let others = links.iter().filter(|(id, link)| own.voters.contains(**id) && serves(link)).count();
     others + usize::from(quorum.is_some_and(|quorum| quorum <= near))
 }
 
-/// Returns the linked voters that could lead.
+/// Returns the reachable voters that could lead.
 fn candidates<'a>(own: &'a Own, links: &'a Links) -> impl Iterator<Item = (u64, &'a Link)> {
     let could_lead = |link: &Link| link.pulse.may_lead && link.pulse.quorum.is_some();
     links
@@ -165,7 +165,7 @@ impl Decider {
         }
     }
 
-    /// Starts a cooldown after this member has stalled, because the queued pulses may be stale.
+    /// Delays standing for election after this process was paused, since peers' queued pulses may be stale.
     pub fn stalled(&mut self, now: Duration) {
         self.cooldown_until = self.cooldown_until.max(now + self.timing.interval() * 2);
     }
@@ -181,7 +181,7 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // Queued entries inflate a slow link's round trip, so use a far faster voter's for the timeout.
+        // Base the commit timeout on a far faster voter, if any: queued entries inflate a slow round trip.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -235,9 +235,8 @@ impl Decider {
         now
     }
 
-    /// Returns how long this leader's commits have stalled. Heartbeats can pass where entries do not, as on a
-    /// link that drops large packets. Zero while a quorum needs a snapshot, which a new leader would only
-    /// restart.
+    /// Returns how long this leader's commits have stalled, as on a link that passes heartbeats but drops
+    /// large packets. Zero while a quorum needs a snapshot, which a new leader would only restart.
     fn commit_wait(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         let end = |log: Option<WireLogId>| log.map_or(0, |id| id.index);
         let can_append =
@@ -258,7 +257,7 @@ impl Decider {
         (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, TIMEOUT_FACTOR_MAX)
     }
 
-    /// Returns whether to stand now: this member would win, and better candidates have had their turn.
+    /// Returns whether to stand for election now: this member would win, and better ones have had their turn.
     fn stands(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> bool {
         let would_vote = |link: &Link| link.pulse.role == Role::Free && link.pulse.log() <= mine.log();
         let would_win = own.voters.is_quorum(|id| id == own.id || links.get(&id).is_some_and(would_vote));
@@ -273,7 +272,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // That member may be about to lose its leader too, and may have a longer log by now.
+                // Wait for a peer that has a leader: it may be about to lose it too, and have a longer log.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -282,8 +281,8 @@ impl Decider {
         now >= *self.electable.get_or_insert(now) + wait
     }
 
-    /// Picks a better leader, if any. It must reach more voters, or as many far faster, so that a lasting
-    /// fault cannot rotate leadership.
+    /// Picks a better leader, if any. It must reach more voters, or reach as many and be far faster, so that
+    /// a lasting fault cannot rotate leadership.
     fn hand_over(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> Option<Action> {
         let own_reach = reach(own, mine.quorum, links, NEAR_FOR_LEADER);
         let is_better = |its: &Pulse| {
@@ -316,8 +315,8 @@ impl Decider {
         Some(Action::HandOver { to, is_faster })
     }
 
-    /// Computes [`Pulse::was_slow`]. Load follows the leader, so an overload would otherwise rotate
-    /// leadership.
+    /// Returns whether this member was slow only while it led. Such a member is not chosen for its speed, or
+    /// an overload, which follows the leader, would rotate leadership.
     fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {

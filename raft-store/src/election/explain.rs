@@ -7,7 +7,7 @@ use super::timing::NEAR;
 use crate::api::NoLeader;
 use std::collections::BTreeSet;
 
-/// Returns the diagnosis and advice for a [narrow](super::probe) link from member `me`.
+/// Returns advice for a link from member `me` that passes only small messages ([narrow](super::probe)).
 pub fn narrow_link(me: u64) -> String {
     format!(
         "it responds to member {me}, but large messages do not get through between them: check the MTU, the bandwidth and the \

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How many round-trip times are kept per member. They span eight election timeouts.
 const TRIPS_KEPT: usize = 32;
 
-/// A link to another member over which pulses pass in both directions.
+/// A link to another member over which status messages (pulses) pass in both directions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
@@ -17,7 +17,7 @@ pub struct Link {
     pub round_trip: Duration,
     /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,
-    /// Whether either end has found the link [narrow](super::probe).
+    /// Whether either end has found that the link passes only small messages ([narrow](super::probe)).
     pub is_narrow: bool,
 }
 
@@ -53,7 +53,7 @@ impl Peer {
 pub struct Peers {
     timing: Timing,
     peers: BTreeMap<u64, Peer>,
-    /// The members that this member's probes do not reach in time. An entry survives the member's silence.
+    /// The members that bandwidth probes do not reach in time. A member stays here if it goes silent.
     narrow: BTreeSet<u64>,
 }
 
@@ -62,7 +62,7 @@ impl Peers {
         Self { timing, peers: BTreeMap::new(), narrow: BTreeSet::new() }
     }
 
-    /// Records a pulse, with its round trip if it is a response. Returns whether to decide again at once.
+    /// Records a peer's pulse, with its round trip if it is a response. Returns whether to react at once.
     pub fn hear(&mut self, id: u64, pulse: Pulse, trip: Option<Duration>, now: Duration) -> bool {
         let is_new = !self.peers.contains_key(&id);
         if is_new && self.peers.len() >= PEERS_KNOWN_MAX {
@@ -89,7 +89,7 @@ impl Peers {
         }
     }
 
-    /// Records whether the link to member `id` is narrow. Returns whether that is a change.
+    /// Records whether the link to member `id` passes only small messages. Returns whether that is a change.
     pub fn set_narrow(&mut self, id: u64, is_narrow: bool) -> bool {
         if is_narrow { self.narrow.insert(id) } else { self.narrow.remove(&id) }
     }
@@ -119,7 +119,7 @@ impl Peers {
         self.peers.iter().filter(move |(_, peer)| responds(peer)).map(|(id, peer)| (*id, peer))
     }
 
-    /// Computes [`Pulse::hears`].
+    /// Lists the members that this one hears, with their round trips, for [`Pulse::hears`].
     pub fn hears(&self, now: Duration) -> Vec<(u64, Option<Duration>)> {
         let trip = |id: u64, peer: &Peer| if self.narrow.contains(&id) { Some(NARROW) } else { peer.median };
         self.heard(now).map(|(id, peer)| (id, trip(id, peer))).collect()

@@ -20,18 +20,18 @@ pub const SMALL_TRIPS: u32 = 2;
 /// The extra round trips that a large probe is allowed, for TCP's slow start.
 pub const LARGE_TRIPS: u32 = 5;
 
-/// A small probe is slow if it exceeds 1.5 usual round trips by this much. At 1 Mbit/s it takes 33 ms.
+/// A small probe, 33 ms at 1 Mbit/s, is slow if it takes this much longer than 1.5 usual round trips.
 const SLOW_BY: Duration = Duration::from_millis(25);
 /// The cooldown between large probes, which bounds their cost on a link with jitter.
 const LARGE_PAUSE: Duration = Duration::from_secs(2);
-/// The cooldown between large probes on a narrow link that is in use, where they delay real traffic.
+/// The cooldown between large probes on a poor link that the quorum needs, since they delay real traffic.
 const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 
 /// The results of the probes to one member.
 #[derive(Debug, Default)]
 pub struct Prober {
     pub is_narrow: bool,
-    /// The pulses' shortest round trip since the last large probe. Queueing lengthens the current one.
+    /// The pulses' shortest round trip since the last large probe, as a baseline that excludes queueing.
     usual: Duration,
     large_ended: Option<Duration>,
 }

@@ -4,7 +4,7 @@ use crate::raft::encoding::WireLogId;
 use bincode::{Decode, Encode};
 use std::time::Duration;
 
-/// The sentinel round-trip time that marks a [narrow](super::probe) link.
+/// The sentinel round-trip time for a link that passes only small messages ([narrow](super::probe)).
 pub const NARROW: Duration = Duration::MAX;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
@@ -23,7 +23,7 @@ pub enum Role {
 /// A member's election status. The receiver responds with its own pulse.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Pulse {
-    /// The sender's start number and a sequence number. Pulses on two connections can be reordered.
+    /// The sender's count of process starts, and a sequence number, to detect reordered pulses.
     pub number: (u64, u64),
     pub term: u64,
     pub role: Role,
@@ -37,9 +37,9 @@ pub struct Pulse {
     /// The members that the sender hears, each with its median round trip if measured, or `NARROW`.
     pub hears: Vec<(u64, Option<Duration>)>,
     /// The round trip within which the sender reaches a quorum, if it does. Set to the response timeout if
-    /// that quorum needs narrow links.
+    /// that quorum needs links that pass only small messages.
     pub quorum: Option<Duration>,
-    /// How many voters with a healthy quorum the sender could serve as the leader.
+    /// How many voters the sender could serve as leader: those near it that are also near a quorum.
     pub reach: usize,
 }
 

@@ -84,7 +84,7 @@ fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     (own, membership.nodes().map(|(member, _)| *member).filter(|member| *member != id).collect())
 }
 
-/// Computes [`Pulse::stable_index`], or 0 if unknown. The two indexes are comparable only within one term.
+/// Returns the index up to which the log is both committed and durable, or 0 if their terms differ.
 fn stable_index(elector: &impl Elector) -> u64 {
     let committed: Option<LogId> = elector.raft().data_metrics().borrow_watched().local_committed;
     let durable = elector.raft().watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
@@ -120,7 +120,7 @@ pub async fn run<E: Elector>(elector: &E) {
         for member in others.iter().copied() {
             let is_heard = outlook.heard.contains(&member);
             let is_its_turn = if is_heard { is_due } else { is_silent_due };
-            // Send changes at once even to silent members, which may still hear and follow this one.
+            // Send a changed status at once even to silent members, which may still hear and follow this one.
             if is_news || is_its_turn || !known.contains(&member) {
                 in_flight.push(exchange(elector, member, pulse.clone()).boxed());
             }
@@ -164,8 +164,8 @@ pub async fn run<E: Elector>(elector: &E) {
     }
 }
 
-/// Resets the replication backoff of each member that is newly linked or has restarted. `linked` holds the
-/// members of the previous call, each with its start number.
+/// Resets the replication backoff of each member that has just become reachable or has restarted. `linked`
+/// holds the reachable members of the previous call, each with its count of process starts.
 fn end_back_offs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, u64)>) {
     let now = links.iter().map(|(member, link)| (*member, link.pulse.number.0));
     let earlier = std::mem::replace(linked, now.collect());
@@ -175,7 +175,7 @@ fn end_back_offs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, u
     }
 }
 
-/// Completes and stores this member's pulse and outlook. Returns the pulse, and whether to send it at once.
+/// Stores this member's pulse and view of the election. Returns the pulse, and whether to send it at once.
 fn publish(elector: &impl Elector, mut pulse: Pulse, outlook: &Outlook) -> (Pulse, bool) {
     let election = elector.election();
     let earlier = election.own().clone();
@@ -240,7 +240,7 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
         return None;
     }
-    // Measure afresh: the median lags behind a new delay, and the large probe will fill the link's queue.
+    // Measure the round trip now: the median lags behind a new delay, and the large probe will inflate it.
     let round_trip = pulse_round_trip().await?;
     let is_in_time = tokio::select! {
         biased;
@@ -252,7 +252,7 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     (!is_in_time).then_some("its link has too little bandwidth, or loses many packets")
 }
 
-/// Sleeps for `time`, not counting process pauses. Returns whether `member` stayed linked throughout.
+/// Sleeps for `time`, not counting process pauses. Returns whether `member` stayed reachable throughout.
 async fn wait_running<E: Elector>(elector: &E, member: u64, time: Duration) -> bool {
     let (election, mut was_linked) = (elector.election(), true);
     let step = election.timing.interval();

@@ -24,7 +24,6 @@ pub struct Election {
     boot_ms: fn() -> u64,
     peers: Mutex<Peers>,
     own: Mutex<Pulse>,
-    /// Wakes the election task.
     pub(super) news: Notify,
     pub(super) outlook: watch::Sender<Outlook>,
     /// The number of hand-overs in progress.
@@ -41,7 +40,7 @@ impl Drop for WritePause<'_> {
 }
 
 impl Election {
-    /// Creates the election state of member `me`. `start` is the number of its disk's current start.
+    /// Creates the election state of member `me`. `start` counts the process starts on its disk.
     pub fn new(me: u64, start: u64, timing: Timing, boot_ms: fn() -> u64) -> Self {
         Self {
             me,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The longest round-trip time at which progress is guaranteed, plus a margin.
+/// The longest round trip between members at which the cluster is sure to make progress, plus a margin.
 pub const NEAR: Duration = Duration::from_millis(600);
 
 /// The configured election timeout.
@@ -24,7 +24,7 @@ impl Timing {
         self.0.min(Duration::from_secs(1))
     }
 
-    /// Returns how long a member may send no pulse. Pulses overlap, so a steady latency adds nothing.
+    /// Returns how long a peer may be silent until it counts as down. Pulses overlap, so latency adds none.
     pub fn silence(self) -> Duration {
         self.0 * 9 / 5
     }
@@ -39,12 +39,12 @@ impl Timing {
         (self.0 * 3).max(Duration::from_millis(1_500))
     }
 
-    /// Returns the timeout for a probe, excluding round trips. Probes are half this time apart.
+    /// Returns the timeout for a link's bandwidth probe, less round trips. Probes are half this time apart.
     pub fn probe(self) -> Duration {
         self.response() * 2 / 3
     }
 
-    /// Returns the leader lease. A leader steps down if no quorum has acknowledged an append this recent.
+    /// Returns the leader lease: a leader steps down if no quorum has acknowledged an append within it.
     pub fn lease(self) -> Duration {
         self.response() * 4 / 3
     }

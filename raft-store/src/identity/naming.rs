@@ -6,8 +6,7 @@
 //! ```
 //!
 //! The identity is in the log's database with the vote and the entries, so all are lost together. A process
-//! that starts on an emptied disk is a new waiting process, unbound by anything acknowledged under the old
-//! id.
+//! that starts on an emptied disk waits for a new id, and owes nothing that the old id acknowledged.
 
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
@@ -32,7 +31,7 @@ pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
 /// The ids that an operator may choose. The range leaves room for ids that the leader assigns later.
 pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
 
-/// The prefix of the entry in [`Founding::members`] that carries the ceiling.
+/// The prefix of the extra entry in [`Founding::members`] that carries the longest allowed ttl.
 const MAX_TTL_ENTRY: &str = "max-ttl=";
 
 /// A random id that is stored when the log's database is created, and lost only with that database.
@@ -66,8 +65,8 @@ impl fmt::Debug for DiskIdentity {
     }
 }
 
-/// How many recent starts a disk remembers. Every hello carries them (8 KiB). A peer that has missed more
-/// starts than this cannot check the history.
+/// How many recent process starts a disk remembers. Every handshake carries them (8 KiB). A peer that has
+/// missed more starts than this cannot detect a copied disk.
 pub const STARTS_KEPT: usize = 1024;
 
 /// A disk's history of process starts, each with a random number. It detects a copied or rolled-back
@@ -79,7 +78,6 @@ pub struct Starts {
     recent: Vec<u64>,
 }
 
-/// One process start on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Start {
     /// The start's sequence number, from 1.
@@ -88,7 +86,6 @@ pub struct Start {
 }
 
 impl Starts {
-    /// Records a new start.
     pub fn begin(&mut self) {
         self.count = self.count.saturating_add(1);
         self.recent.push(rand::random());
@@ -123,8 +120,8 @@ pub struct Disk {
     pub starts: Starts,
 }
 
-/// The cluster id and member id of a disk. Set once, except that the coordinator of an init later adds the
-/// other members' identities.
+/// The cluster id and member id of a disk. Set once, except that the member that coordinates `cluster init`
+/// later adds the other members' disk identities.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Naming {
     pub cluster_id: String,
@@ -136,7 +133,7 @@ pub struct Naming {
 /// The arguments of `cluster init`. Every founding member stores them, so that any can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// The founding members (parsed by `founders`), optionally followed by the ceiling (`with_max_ttl`).
+    /// The founding members (see `founders`), optionally followed by the longest ttl (`with_max_ttl`).
     pub members: Vec<String>,
     /// The id of the member that received the init. Only this member writes the initial membership.
     pub coordinator: u64,
@@ -154,14 +151,14 @@ pub struct Founding {
 }
 
 impl Naming {
-    /// Returns whether this disk coordinates an init that some members have not responded to yet.
+    /// Returns whether this disk coordinates a `cluster init` that some members have not responded to yet.
     pub fn is_unfinished_init(&self) -> bool {
         self.founding
             .as_ref()
             .is_some_and(|founding| founding.coordinator == self.member_id && founding.identities.is_empty())
     }
 
-    /// Validates a naming received from another process. It is never the coordinator's, which names itself.
+    /// Validates ids that another process assigns to this one. An init's coordinator only assigns its own.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
@@ -184,7 +181,7 @@ impl Naming {
 }
 
 impl Founding {
-    /// Returns the new cluster's ceiling, if one above the default ttl was given.
+    /// Returns the new cluster's longest allowed ttl, if one above the default ttl was given.
     pub fn max_ttl_ms(&self) -> Option<u64> {
         self.members.last()?.strip_prefix(MAX_TTL_ENTRY)?.strip_suffix("ms")?.parse().ok()
     }
@@ -204,7 +201,7 @@ pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// Builds [`Founding::members`], with the ceiling as an extra entry since the greeting cannot gain a field.
+/// Builds [`Founding::members`]. `max_ttl_ms` becomes an extra entry, as the handshake cannot gain a field.
 pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> {
     members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }

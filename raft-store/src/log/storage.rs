@@ -165,9 +165,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let _no_reads = self.shared.truncation.write().await;
         {
             let mut tail = self.shared.tail();
-            // Never truncate committed entries, which may be applied already. openraft should not ask for
-            // that, as it compares nothing below its commit index; `transport::contradiction` detects such a
-            // leader.
+            // Never truncate committed entries, which may be applied already. openraft should never ask for
+            // that; `transport::contradiction` detects a leader whose log conflicts with them.
             if let Some(committed) = tail.committed.filter(|committed| committed.index >= from) {
                 return Err(io_error(format!(
                     "a leader wants entries from {from} on removed, but entries up to {} are committed and applied \
@@ -211,8 +210,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {
-                // The log is empty, so forget its last stamp, which may be of an uncommitted entry. A
-                // snapshot's time comes from the state instead.
+                // The log is empty, so forget its last timestamp, which may be of an uncommitted entry. After
+                // a snapshot, cluster time comes from the state instead.
                 self.shared.stamper.set_last_in_log(0);
             }
             continues

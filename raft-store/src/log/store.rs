@@ -101,7 +101,7 @@ impl LogStore {
         Ok(this)
     }
 
-    /// Durably records a start of this disk. Call it once in each process that will connect to peers.
+    /// Durably records a process start on this disk. Call it once in each process that will connect to peers.
     /// [`Self::disk`] shows the new start only after the log is reopened. Blocks on the disk.
     pub fn count_start(&self) -> io::Result<()> {
         may_wait_for_disk();
@@ -119,8 +119,8 @@ impl LogStore {
         self.shared.naming.lock().clone()
     }
 
-    /// Durably assigns `naming` unless the disk already has one, and returns the naming in effect. Only the
-    /// coordinator of an init may update its own, to complete it. Blocks on the disk.
+    /// Durably assigns a cluster id and member id unless the disk has them, and returns those in effect. Only
+    /// the coordinator of `cluster init` may update its `naming`, to complete it. Blocks on the disk.
     pub fn name(&self, naming: &Naming) -> io::Result<Naming> {
         may_wait_for_disk();
         let mut held = self.shared.naming.lock();
@@ -253,7 +253,7 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        // Proceed without the lock if a truncation holds it: such a read is of committed entries.
+        // If a truncation holds the lock, read without it: only committed entries are read at that time.
         let guard = self.shared.truncation.clone().try_read_owned();
         let reading = tokio::task::spawn_blocking(move || {
             let _guard = guard;
@@ -275,7 +275,7 @@ impl LogStore {
         let mut bytes = 0;
         let mut expected = None;
         let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
-        // Read the purge point after creating the iterator, so that it covers every file the iterator lacks.
+        // Read the purge point only now, so that it covers every file deleted before the iterator was made.
         let first = self.shared.tail().first_unpurged(start);
         for row in rows {
             let (key, value) = row.map_err(io_error)?;
@@ -303,8 +303,8 @@ impl LogStore {
         Ok((entries, true))
     }
 
-    /// Resets the stamper to the last stamp that is still in the log. A truncated entry's stamp must not
-    /// count, or time would run ahead for keys that the surviving leader stamped (invariant 3).
+    /// Resets cluster time to the last timestamp that is still in the log. A truncated entry's must not
+    /// count, or keys that the surviving leader has granted would expire early (invariant 3).
     pub(super) fn refresh_last_stamp(&self) -> io::Result<()> {
         let (mut at, purged) = {
             let tail = self.shared.tail();

@@ -46,7 +46,7 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
         let mut options = column_family_options(BlockBasedOptions::default());
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-        // Compact at once: only files below level 0 can be deleted. They rarely overlap, so this is cheap.
+        // Compact level 0 at once, since a purge cannot delete its files. Few overlap, so this is cheap.
         options.set_level_zero_file_num_compaction_trigger(1);
         ColumnFamilyDescriptor::new(name, options)
     });
@@ -54,7 +54,7 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
     db.map(Database::from).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
-/// Reads the disk's identity and starts. Generates the identity if the database is new.
+/// Reads the disk's identity and its history of process starts. Generates the identity for a new database.
 pub fn read_disk(db: &DB) -> io::Result<Disk> {
     let identity = read_meta::<DiskIdentity>(db, KEY_IDENTITY)?;
     let starts = read_meta::<Starts>(db, KEY_STARTS)?.unwrap_or_default();

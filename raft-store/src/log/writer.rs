@@ -27,7 +27,6 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// A callback that flushes the state before a purge, so that the state never needs a purged entry.
 pub type BeforePurge = Box<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// An operation in the writer's queue.
 pub enum Op {
     Append {
         rows: Vec<(u64, Vec<u8>)>,
@@ -76,7 +75,6 @@ pub struct LogInner {
     pub stamper: Arc<Stamper>,
     pub writer: Mutex<Option<std::thread::JoinHandle<()>>>,
     pub before_purge: BeforePurge,
-    /// The thread of the most recent purge.
     pub purger: Mutex<Option<std::thread::JoinHandle<()>>>,
     pub timer: IoTimer,
     /// Held shared by disk reads, and exclusively by a truncation. openraft truncates without waiting for a
@@ -187,9 +185,8 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
     if !sync {
         return Ok(());
     }
-    // The commit index is only a hint for the next start, so it needs no sync of its own. It may cover
-    // entries that are still queued. No conflicting entries can be on disk, because callers wait for
-    // truncations.
+    // The commit index is only a hint for the next start, so it needs no sync of its own. It may cover queued
+    // entries. No conflicting ones can be on disk, because callers wait for truncations.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

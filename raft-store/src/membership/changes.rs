@@ -26,7 +26,7 @@ use tokio::time::Instant;
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a removal waits for the replicas of the files before it is refused, and how often it polls.
+/// How long removing a member waits for the others to have the saved files, and how often it polls.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GUARD_POLL: Duration = Duration::from_millis(100);
 
@@ -62,7 +62,7 @@ pub fn check_removal(
 }
 
 /// Returns the voters of `effective`, without any whose promotion is not fully `committed`. Until then a
-/// majority of the old voters is needed, so an operator who emptied one's disk could stop the cluster.
+/// majority of the old voters is needed, so emptying an old voter's disk could stop the cluster.
 pub fn settled_voters(
     effective: &Membership<u64, Member>,
     committed: &Membership<u64, Member>,
@@ -128,7 +128,7 @@ struct Present<'a> {
     replica: &'a Replica,
     nodes: BTreeMap<u64, Member>,
     voters: BTreeSet<u64>,
-    /// True while an earlier change is between its two steps.
+    /// True while an earlier change is in joint consensus, between the old and the new voters.
     is_joint: bool,
     used: MemberIdsRecord,
     log_id: Option<LogId>,
@@ -150,7 +150,7 @@ impl Present<'_> {
         let tls = self.replica.config.peer_tls.as_ref();
         let answer = ask(&peer_addr, tls, Opening::Identify).await;
         if let Some(id) = chosen {
-            // Unless a new process waits at the address, this request is a move with a wrong id.
+            // A request with an unused id adds a member only if a new process waits at the address.
             let waits = answer.as_ref().is_ok_and(|answer| answer.naming.is_none());
             if !waits || !CHOSEN_IDS.contains(&id) || self.used.ranges().len() >= MEMBER_ID_RANGES_MAX {
                 return Err(MemberError::NoSuchMember(id));
@@ -200,7 +200,7 @@ impl Present<'_> {
         if peer_listen.ip().to_canonical().is_loopback()
             && let Some(own) = self.nodes.get(&replica.id())
         {
-            // This only fills the resolver's cache with this member's own name, which it never dials.
+            // Dial this member's own name only to get it into the resolver's cache, which the check reads.
             let _ = check_leads_to(replica, replica.id(), own).await;
         }
         let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
@@ -299,7 +299,7 @@ pub async fn majority_remains(
         let follows = |voter: &u64| {
             let matched = now.replication.as_ref().and_then(|all| all.get(voter).copied().flatten());
             let matched = matched.map(|at| at.index);
-            // A voter whose disk hangs responds to heartbeats, but does not acknowledge received entries.
+            // Check the acknowledged entries too: a voter whose disk hangs still responds to heartbeats.
             let received = links.get(voter).and_then(|link| link.pulse.last_log);
             let has_stored =
                 received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));
@@ -346,7 +346,6 @@ pub async fn change_jointly<E: Elector>(
     }
 }
 
-/// Runs [`change_jointly`] with a timeout.
 pub async fn write(
     replica: &Replica,
     change: ChangeMembers<u64, Member>,

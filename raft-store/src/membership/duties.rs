@@ -16,7 +16,6 @@ const PROMOTE_LAG_MAX: u64 = 256;
 /// How often the leader retries a deferred promotion.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// The leader's next automatic membership change.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DutyStep {
     /// The last change is not committed, or there is nothing to do.
@@ -109,7 +108,7 @@ async fn keep_current(replica: &Replica) {
     let mut role = RoleChanges::of(&replica.raft);
     let mut applied = replica.endpoint.membership.applied_changes();
     loop {
-        // The change is marked as seen before the value is read, so that no change is missed.
+        // Mark the change as seen before reading the value, so that no change is missed.
         applied.mark_unchanged();
         let metrics = replica.metrics();
         replica.endpoint.keep_current(&metrics.membership_config, replica.leads(&metrics));

@@ -8,11 +8,10 @@
 //!   5 become a member and write the initial membership
 //! ```
 //!
-//! A named process refuses every other init, so of two inits that share a process at most one reaches step 4.
-//! An init that fails earlier can be retried at the same process with the same members, or all data
-//! directories can be emptied, since nothing was served yet. After step 4 a restarted coordinator continues
-//! by itself. Only the coordinator writes the initial membership, so a member that lost its disk cannot write
-//! it again.
+//! A process that has a member id refuses every other init, so of two inits that share a process at most one
+//! reaches step 4. An init that fails earlier can be retried at the same process with the same members, or
+//! all data directories can be emptied. After step 4 a restarted coordinator continues by itself. Only the
+//! coordinator writes the initial membership, so a member that lost its disk cannot write it again.
 
 use super::loopback::{MemberAddresses, check_reachable};
 use super::waiting::{Waiting, WaitingInner};
@@ -33,7 +32,7 @@ pub struct InitRequest {
     /// The members' peer addresses, which get the ids 1..n in order unless given as `ID=HOST:PORT`.
     pub members: Vec<String>,
     pub lease: LeaseConfig,
-    /// The ceiling on ttls. Defaults to the lease's expiry.
+    /// The longest ttl that a key may have. Defaults to the lease's expiry.
     pub max_ttl_ms: Option<u64>,
     /// Hexadecimal SHA-256 of the first access token's secret. `None` for a cluster without access tokens.
     pub admin_digest: Option<String>,
@@ -47,7 +46,6 @@ impl InitRequest {
     }
 }
 
-/// The result of a successful init.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialised {
     pub cluster_id: String,
@@ -123,7 +121,7 @@ fn own_position(own: DiskIdentity, members: &[String], answers: &[Identified]) -
 }
 
 /// Returns the highest format level that all members support. A retried init keeps the level at which it has
-/// `begun`, since members that it already named have stored that level and may lead first.
+/// `begun`, since members that already got their ids have stored that level and may lead first.
 fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32, InitError> {
     let known = members.iter().map(|(_, versions)| versions.format_level_max);
     let level = begun.unwrap_or_else(|| known.fold(FORMAT_LEVEL_MAX, u32::min));
@@ -145,7 +143,7 @@ fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32,
     ))
 }
 
-/// Fails if the member at `addr` already has a naming other than `wanted`.
+/// Fails if the member at `addr` already has a cluster id or member id other than `wanted`.
 fn check_bound(addr: &str, held: Option<&Naming>, wanted: &Naming) -> Result<(), InitError> {
     let Some(held) = held.filter(|held| !held.is_same_member(wanted)) else { return Ok(()) };
     let to = match &held.founding {
@@ -239,7 +237,7 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
     if let Some(Naming { founding: Some(founding), .. }) = &began
         && founding.admin_digest != request.admin_digest
     {
-        // Already named members have stored the first token, and any of them may lead first.
+        // Members that already got their ids have stored the first attempt's token, and may lead first.
         return Err(InitError::OtherToken);
     }
     for (at, (addr, answer)) in members.iter().zip(&answers).enumerate() {

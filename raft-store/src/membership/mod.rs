@@ -12,17 +12,14 @@
 //! because an uncommitted entry may be truncated and its id reassigned.
 //!
 //! *Changes survive a change of leader*, because their whole state is in the log's membership entries. Every
-//! leader promotes each learner that has caught up (`duties::DutyStep::Promote`), provided that enough voters
-//! respond without it, and completes a joint membership that its predecessor left
-//! (`duties::DutyStep::Flatten`).
+//! leader promotes each learner that has caught up, provided that enough voters respond without it, and
+//! completes a joint membership that its predecessor left (`duties::DutyStep`).
 //!
-//! *Saved files.* A promotion and a voter's removal also wait for the replicas of the built-in store
-//! (`changes::objection`).
+//! *Saved files.* Promoting or removing a voter also waits for their replication (`changes::objection`).
 //!
-//! *Used ids.* Applying a membership entry records its ids ([`holdfast_tables::MemberIdsRecord`]), and
-//! snapshots include that record. A recorded id that is not in the membership was removed. A change is
-//! conditional on the membership that the leader has read and applied (openraft checks this at append), so no
-//! id is missed.
+//! *Used ids.* Applying a membership entry records its ids ([`holdfast_tables::MemberIdsRecord`]). A recorded
+//! id that is not in the membership was removed. openraft appends a change only if the membership is still
+//! the one that the leader has applied, so no id is missed.
 //!
 //! *A removed member* cannot disturb the others: with pre-vote it never raises its term while a quorum has a
 //! leader, its log is behind, and its peers refuse its hello

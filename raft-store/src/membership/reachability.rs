@@ -147,8 +147,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
 }
 
 /// Periodically opens and closes a test connection to each peer. Existing connections outlive an expired
-/// certificate or a new firewall rule, which would otherwise show only at the next restart. [`connect`]
-/// records refusals and successes.
+/// certificate or a new firewall rule, which would otherwise show only at the next restart.
 pub async fn watch_peers(replica: Arc<Replica>) {
     let endpoint = &replica.endpoint;
     let mut rounds: VecDeque<(Dial, Links)> = VecDeque::new();
@@ -167,12 +166,12 @@ pub async fn watch_peers(replica: Arc<Replica>) {
                 && let Some((first_dial, first_links)) = rounds.pop_front()
             {
                 for (id, why) in failures.into_iter().flatten() {
-                    // Skip silent members and narrow links, which are reported separately.
+                    // Skip silent members and links too poor for real traffic: both are reported elsewhere.
                     let is_running = first_links.get(&id).zip(links.get(&id)).is_some_and(|(first, last)| {
                         first.pulse.number != last.pulse.number && !last.is_narrow
                     });
                     let problem = is_running.then(|| Problem::NoNewConnection { from: replica.id(), why });
-                    // This has no effect if any dial since the first of these rounds got a response.
+                    // This has no effect if the member has responded to any connection since `first_dial`.
                     endpoint.contacts.dialled(id, first_dial, problem);
                 }
             }

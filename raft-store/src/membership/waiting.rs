@@ -1,8 +1,7 @@
 //! A process that has no member id yet. It is in no cluster, and takes no part in Raft.
 //!
-//! A waiting process identifies itself, accepts a member id once, and coordinates an init on request
-//! ([`crate::membership::init`]). The coordinator of an unfinished init also waits here, so that it can
-//! retry.
+//! A waiting process identifies itself, accepts a member id once, and coordinates `cluster init` on request
+//! ([`crate::membership::init`]). The coordinator of an unfinished init also waits here, for a retry.
 
 use crate::api::{OpenError, StoreConfig, storage};
 use crate::cluster_view::checksums::Checksums;
@@ -29,7 +28,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 const CONNECTIONS_MAX: usize = 64;
 
-/// A waiting process. Each clone keeps the data directory open; [`Waiting::close`] waits for all of them.
+/// A process that awaits its member id. Each clone keeps the data directory open until it is dropped.
 #[derive(Clone)]
 pub struct Waiting {
     pub(crate) shared: Arc<WaitingInner>,
@@ -49,14 +48,14 @@ impl WeakWaiting {
 
 pub struct WaitingInner {
     pub config: StoreConfig,
-    /// The disk's log, which stores its identity and naming.
+    /// The disk's log, which stores its identity, cluster id and member id.
     pub log: LogStore,
     /// The disk's cluster id and member id, once they are assigned.
     naming: watch::Sender<Option<Naming>>,
     /// True if a member has dialled this address, expecting a member with another disk here.
     is_expected: AtomicBool,
     openings: Openings,
-    /// Held while this process coordinates an init.
+    /// Held while this process coordinates `cluster init`.
     pub initiating: tokio::sync::Mutex<()>,
     life: Lifetime,
     _lock: File,
@@ -111,7 +110,7 @@ impl Waiting {
         Ok(Some(Self { shared }))
     }
 
-    /// Returns a weak handle, for callers such as requests that may outlive the wait.
+    /// Returns a weak handle, for requests that may still run when this process becomes a member.
     pub fn downgrade(&self) -> WeakWaiting {
         WeakWaiting { shared: Arc::downgrade(&self.shared) }
     }
@@ -131,7 +130,7 @@ impl Waiting {
         self.shared.named().await;
     }
 
-    /// Resolves with the error if the naming could not be stored. RocksDB then needs to be reopened.
+    /// Resolves with the error if the assigned member id could not be stored. RocksDB must then be reopened.
     pub async fn failed(&self) -> String {
         self.shared.life.failed().await
     }
@@ -176,7 +175,7 @@ impl WaitingInner {
         }
     }
 
-    /// Stores `naming` unless the disk already has another, and returns the naming in effect.
+    /// Stores a cluster id and member id unless the disk already has others, and returns those in effect.
     pub async fn name(&self, naming: Naming) -> io::Result<Naming> {
         let log = self.log.clone();
         let held = tokio::task::spawn_blocking(move || log.name(&naming)).await.map_err(io::Error::other)?;
@@ -191,7 +190,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            // Stop accepting once named, or a leader would keep naming this process again.
+            // Stop accepting once this process has a member id, or a leader would keep assigning it again.
             () = shared.named() => return,
             () = shared.life.cancel.cancelled() => return,
         };
@@ -209,7 +208,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
             continue;
         };
         let serving = shared.clone();
-        // Do not cancel this task: the process that has named this one is waiting for the response.
+        // Do not cancel this task: the process that has assigned the member id waits for the response.
         shared.life.tasks.spawn(async move {
             if let Err(error) = serve(&serving, stream, from).await {
                 tracing::debug!(%from, %error, "a connection ended");
@@ -254,8 +253,8 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
     reply(&mut frames, Greeting::new(answer)).await
 }
 
-/// Checks that an init's TLS certificate is issued for its coordinator's address. An addition accepts any
-/// certificate of the CA, because this process does not know the cluster's members.
+/// Checks that the coordinator of `cluster init` has a TLS certificate for its address. When joining a
+/// running cluster, any certificate of the CA is accepted, because this process does not know the members.
 fn check_coordinator(certificate: Option<&CertificateDer<'_>>, naming: &Naming) -> Result<(), Refusal> {
     match (certificate, &naming.founding) {
         (Some(certificate), Some(founding)) => {

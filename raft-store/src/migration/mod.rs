@@ -39,7 +39,7 @@ pub fn why_not_serving(level: u32) -> String {
     )
 }
 
-/// Returns the level to restore a backup at. The first start raises it further, so the raise is logged.
+/// Returns the format level to restore a backup at. The first start raises it further, through the log.
 pub fn restored_level(of_backup: u32, has_ceiling: bool) -> u32 {
     if has_ceiling { old_levels::with_ceiling(of_backup) } else { of_backup.max(FORMAT_LEVEL_FIRST) }
 }

@@ -25,10 +25,10 @@ pub enum Lane {
     Requests,
 }
 
-/// Each lane's window. All but the first must together be applied in well under a second. The first must fit
-/// one second of renewals of a million keys.
+/// Each lane's limit on unapplied proposals in the log. All but the first must together be applied in well
+/// under a second. The first must fit one second of renewals of a million keys.
 pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
-/// The largest round of locks that is not bulky. Only hundreds of locks joining or leaving exceed it.
+/// Larger lock renewals stay off the drones' renewal connection. Only lists of hundreds of locks exceed this.
 const SMALL_ROUND_BYTES_MAX: usize = 8 * 1024;
 
 impl Lane {

@@ -1,8 +1,7 @@
 //! Group commit for the leader: proposals that arrive during a commit go to openraft together.
 //!
-//! openraft appends and replicates each proposal at once. Under load that is a few entries at a time, and
-//! each time costs a round trip to every follower and a dozen context switches. If no group is in flight, a
-//! proposal does not wait.
+//! openraft replicates each proposal at once, which costs a round trip to every follower and a dozen context
+//! switches for every few entries. If no group is in flight, a proposal does not wait.
 
 use crate::raft::lanes::Slot;
 use crate::raft::responder::ProposalResponder;
@@ -15,11 +14,11 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The queue's capacity, which exceeds the proposals that all [lanes](crate::raft::lanes) can admit.
 const QUEUE_MAX: usize = 4096;
-/// The longest time that a group delays the next. Groups thus overlap if commits are slow, and a deposed
-/// leader with a group in flight still gets to refuse the next one.
+/// The longest time that one group of proposals delays the next. Groups thus overlap if commits are slow, and
+/// a deposed leader with a group in flight still gets to refuse the next one.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
-/// A group of this size indicates load, so that more proposals are likely to follow.
+/// A group of this many proposals indicates load, so that more are likely to follow.
 const BUSY_GROUP_PROPOSALS: usize = 5;
 
 pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
@@ -37,7 +36,6 @@ pub fn is_gathering() -> bool {
 /// The proposers' end of the queue. The proposals of one message share a group.
 pub struct ProposalQueue(mpsc::Sender<Vec<Queued>>);
 
-/// openraft's end of the queue.
 pub struct Groups(mpsc::Receiver<Vec<Queued>>);
 
 pub fn proposal_queue() -> (ProposalQueue, Groups) {
@@ -47,7 +45,7 @@ pub fn proposal_queue() -> (ProposalQueue, Groups) {
 
 impl ProposalQueue {
     /// Queues a proposal and waits for its result. Returns `None` if the replica stops first; the entry may
-    /// then be in its log. `behind` becomes the next entry of the same group.
+    /// then be in its log. `behind` is a second proposal, which is appended right after this one.
     pub async fn propose(
         &self,
         proposed: Proposed,
@@ -84,7 +82,7 @@ impl ProposalQueue {
 }
 
 impl Groups {
-    /// Passes proposals to `write` in order, until it returns false. `wait_max` is as [`GROUP_WAIT_MAX`].
+    /// Passes proposals to `write` in order, until it returns false. A group waits at most `wait_max`.
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,

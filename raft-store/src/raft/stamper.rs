@@ -20,7 +20,7 @@ struct LedQuorum {
     outage: Option<Outage>,
 }
 
-/// This node's [`ClusterClock`] and its inputs.
+/// Gives log entries their cluster time, from this node's [`ClusterClock`] and its inputs.
 pub struct Stamper {
     /// Reads `CLOCK_BOOTTIME`, in milliseconds.
     boot_ms: fn() -> u64,
@@ -33,7 +33,7 @@ pub struct Stamper {
     pub last_applied_ms: AtomicU64,
     /// The boot time at which this node last heard from a leader or led a quorum, or 0 if it never has.
     pub leader_heard_boot_ms: AtomicU64,
-    /// The boot-time range of the last long silence that a leader's message ended.
+    /// The last long period in which no leader was heard, in boot time. Set when a leader's message ends it.
     silence: Mutex<Option<Range<u64>>>,
     /// The last term that this node led, and how long it had been without a leader before that term.
     outage: Mutex<Option<(u64, Option<u64>)>>,
@@ -62,7 +62,6 @@ impl Stamper {
         }
     }
 
-    /// Records the last stamp in the log. 0 means that there is none.
     pub fn set_last_in_log(&self, stamp_ms: u64) {
         // Store the time first, so that a reader never pairs a stamp with an earlier arrival time.
         self.logged_boot_ms.store((self.boot_ms)(), Ordering::Release);
@@ -87,9 +86,8 @@ impl Stamper {
         clock.stamp(term, now_ms, logged, leaderless_ms)
     }
 
-    /// Returns how long this node was without a leader before it began to lead `term`, or `None` if it has
-    /// known none since its start. The first call in a term measures, so it must precede
-    /// [`Self::led_quorum`].
+    /// Returns how long this node had no leader before it began to lead `term`, or `None` if it has known
+    /// none since its start. The first call in a term measures, so it must precede [`Self::led_quorum`].
     pub fn term_began(&self, term: u64) -> Option<u64> {
         let mut outage = self.outage.lock();
         match *outage {
@@ -111,7 +109,7 @@ impl Stamper {
     /// Returns the cluster time at which `term` began, and the leaderless time before it. Returns `None`
     /// unless `term` is the last term in which this node has stamped an entry.
     ///
-    /// A silence that has only just ended still counts, because when a partition heals, the old leader's
+    /// Time without a leader counts even if it has just ended: when a partition heals, the old leader's
     /// delayed messages arrive just before the election. The caller checks it against the last entry's time.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;

@@ -146,7 +146,7 @@ impl PeerNetwork {
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
-                // The stream has drained. Keep its connection: after a probe, a new stream follows at once.
+                // The stream has ended. Keep its connection, since openraft often opens the next at once.
                 let frames = state.replies.reunite(state.writer.await.ok()??).ok()?;
                 self.spares.put(self.target, node, frames);
                 return None;
@@ -219,7 +219,7 @@ enum Next {
     End,
     /// The delay of an append that carries only a commit index has ended.
     HeldLong,
-    /// The target may have become a voter.
+    /// Check again whether the target is a voter, which may be sent uncommitted entries.
     LookAgain,
 }
 

@@ -6,7 +6,7 @@ use rocksdb::{ColumnFamily, DB, IteratorMode, ReadOptions};
 use std::io;
 use std::path::Path;
 
-/// How many bytes a scrub reads between pauses.
+/// How many bytes a scan for corruption reads between pauses.
 pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Reads a whole table, bypassing the cache and verifying checksums. Stops early if `pause` returns false.

@@ -1,8 +1,7 @@
 //! Checks the metadata of a table file: footer, index, filter and properties.
 //!
 //! Reading every row checks only the data blocks. RocksDB ignores a corrupt filter, and its errors about
-//! other blocks name the database but not the file. This module reads every metadata block, and names the
-//! file.
+//! other blocks name the database but not the file. This module names the file.
 //!
 //! The format (RocksDB's `table/format.cc`, footer versions 6 and 7): a file ends with a 53-byte footer.
 //! Before it is the *metaindex* block, which gives the offset and size of every other metadata block. Each
@@ -90,7 +89,7 @@ struct Table<'a> {
     path: &'a Path,
     file: File,
     footer_at: u64,
-    /// The file's base value for salting checksums, together with the offset.
+    /// A per-file value that RocksDB mixes into each block's checksum, together with the block's offset.
     base: u32,
 }
 

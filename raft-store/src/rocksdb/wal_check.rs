@@ -6,8 +6,7 @@
 //! are read here first. A file is one of:
 //!
 //! - *whole*: every record is intact;
-//! - *torn*: a power loss interrupted the last write, which was not acknowledged. The end is truncated, with
-//!   a warning;
+//! - *torn*: a power loss interrupted the last, unacknowledged write, which is truncated with a warning;
 //! - *damaged*: anything else. The replica refuses to start, and names the file and the offset.
 //!
 //! A torn write is a last record that is partly missing: the file ends early, or a page that never reached
@@ -166,7 +165,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     if !lost_page && (!short || at + HEADER + len > block_end) {
         return Err(format!("the checksum of the record at offset {record} does not match"));
     }
-    // Check whether the whole record is there under another length.
+    // If the checksum matches at another length, the length field is corrupt and the write is not torn.
     let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     let payload = &rest[HEADER..rest.len().min(block_end - at)];
     let mut running = crc32c::crc32c(&header[6..]);
@@ -232,7 +231,8 @@ fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
         .filter(|range| content[range.clone()].iter().all(|byte| *byte == 0))
 }
 
-/// Returns the [`flipped_bit`] in a short, seemingly lost page that repairs the first broken fragment.
+/// Returns the [`flipped_bit`] that repairs the first broken fragment, if it lies in a run of zeroes too
+/// short to count as a lost page.
 fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
     let at = first_broken(content)?;
     lost_pages(content, at)
@@ -240,8 +240,8 @@ fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
         .find_map(|page| flipped_bit(content, at, page))
 }
 
-/// Repairs fragments that lack a single bit. A lost page and a bit flip are indistinguishable there, but in
-/// both cases the checksum shows what was written.
+/// Repairs fragments whose checksum matches once one bit is set in a short run of zeroes. The cause may be a
+/// lost page or a bit flip, but in both cases the checksum shows what was written.
 fn restore_lost_bits(file: &Path) -> io::Result<()> {
     let mut content = fs::read(file)?;
     while let Some((at, value)) = lost_bit(&content) {

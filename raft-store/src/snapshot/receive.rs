@@ -36,7 +36,7 @@ pub struct Turn<'a> {
 }
 
 impl Turns {
-    /// Cancels the current transfer and waits for its turn. Returns `None` if a newer leader is sending.
+    /// Cancels the current transfer and waits for its end. Returns `None` if a newer leader is sending.
     pub async fn enter(&self, vote: Vote) -> Option<Turn<'_>> {
         let cancelled = CancellationToken::new();
         {
@@ -94,8 +94,7 @@ impl SnapshotReceiver {
     }
 
     /// Receives the missing files. After an error the received part is kept, unless the rest would cut into
-    /// the disk reserve. Space is checked before and during the transfer, because others write to the disk
-    /// too.
+    /// the disk reserve. Space is checked during the transfer too, because others write to the disk.
     async fn receive_files(
         &self,
         frames: &mut Frames,
@@ -147,7 +146,7 @@ impl SnapshotReceiver {
                 unsynced += chunk.len();
                 missing = missing.saturating_sub(chunk.len() as u64);
                 if unsynced >= SNAPSHOT_SYNC_BYTES {
-                    // Sync in small pieces, because the log's syncs queue behind these.
+                    // Sync in small pieces, because the Raft log's syncs must wait for each of them.
                     file.sync_data().await?;
                     unsynced = 0;
                     let partial = partial.clone();

@@ -53,7 +53,7 @@ async fn next_reply(frames: &mut Frames, timeout: Duration, what: &str) -> io::R
 
 pub struct SnapshotSender<'a> {
     pub target: u64,
-    /// Records why the member refuses a snapshot, and what it has acknowledged.
+    /// Records why the receiving member refuses a snapshot, and which entries it has acknowledged.
     pub contacts: &'a Contacts,
     pub checksums: &'a Checksums,
     pub transfers: &'a Transfers,

@@ -62,7 +62,6 @@ pub struct Snapshots {
     current: Mutex<Option<(SnapshotMeta, Arc<SnapshotDir>)>>,
     /// Serializes publishing, which waits for the disk, so that `current` is never locked that long.
     publishing: Mutex<()>,
-    /// The snapshots that are being sent to followers.
     pub transfers: Transfers,
     /// True if the state has diverged, so that no snapshot may be built from it.
     closed: AtomicBool,
@@ -153,7 +152,7 @@ impl Snapshots {
         self.closed.store(true, Ordering::Release);
     }
 
-    /// Pauses or resumes building snapshots. A pause preserves the last good one and the log after it.
+    /// Pauses or resumes building snapshots. Pausing preserves the last good snapshot and the log after it.
     pub fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Release);
     }

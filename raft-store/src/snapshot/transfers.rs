@@ -16,7 +16,7 @@ const HELD_MAX: Duration = Duration::from_secs(600);
 pub const HELD_LOG_BYTES_MAX: u64 = 1 << 30;
 /// A transfer stops deferring snapshots after this long without progress.
 const HELD_IDLE: Duration = Duration::from_secs(60);
-/// How long a finished transfer still defers snapshots, until replication to the follower pins the log.
+/// How long a finished transfer still defers snapshots, so that replication can resume before a purge.
 const HELD_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +91,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.all();
-        // Keep active transfers that are over their limits, so that they do not restart as new ones.
+        // Drop only idle transfers. One that is over its limits would get fresh limits if it were dropped.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < HELD_IDLE);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

@@ -20,8 +20,7 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Adds an entry's counts. Only the leader that proposed the entry calls this, so no entry is counted
-    /// twice across replicas.
+    /// Adds an entry's counts. Only the leader that proposed it calls this, so no two replicas count it.
     pub fn count(&self, tally: Tally) {
         self.expired_keys.inc_by(tally.expired_keys);
         self.late_renewals.inc_by(tally.late_renewals);

@@ -20,8 +20,7 @@ pub struct Frozen<'a> {
 }
 
 impl StateHandle {
-    /// Runs `work` on a point-in-time view of the state. Nothing is copied, but overwritten values stay on
-    /// disk until `work` returns.
+    /// Runs `work` on a point-in-time view of the state. Overwritten values stay on disk until it returns.
     pub fn frozen<T>(&self, work: impl FnOnce(&Frozen<'_>) -> T) -> io::Result<T> {
         let current = self.current();
         current.flush()?;

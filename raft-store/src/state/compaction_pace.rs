@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(4);
 const LEVEL_0_FILES_MAX: u64 = 7;
 /// The pending compaction bytes above which throttling stops. RocksDB slows writes at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
-/// How long a backlog check is valid. The writer does the checks, so throttling stops if it stalls.
+/// How long a check of the compaction backlog is valid. Writes trigger checks, so a stall ends throttling.
 const POLL_VALID: Duration = Duration::from_secs(3);
 
 thread_local! {

@@ -46,8 +46,8 @@ pub struct OpenDb {
     pub number: u64,
     pub layers: RwLock<Layers>,
     pub bounds: LowerBounds,
-    /// Held while a layer is flushed. Keeps the first error, after which the database's content is unknown
-    /// and all writes and commits fail.
+    /// Held while the write buffer is flushed. Keeps the first error, after which the database's content is
+    /// unknown and all writes and commits fail.
     pub flushing: Mutex<Result<(), String>>,
     pub timer: Arc<IoTimer>,
     pace: CompactionPace,
@@ -156,7 +156,7 @@ impl OpenDb {
         self.write(&layer).inspect_err(|error| *state = Err(error.to_string()))
     }
 
-    /// Writes the layer that was set aside. The caller holds `flushing`.
+    /// Writes one layer of the write buffer to RocksDB. The caller holds `flushing`.
     pub(super) fn write(&self, layer: &Layer) -> io::Result<()> {
         let mut batch = WriteBatch::default();
         let cfs = Table::ALL.map(|table| cf(&self.db, table));

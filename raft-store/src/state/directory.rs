@@ -34,9 +34,9 @@ fn databases(root: &Path) -> io::Result<Vec<u64>> {
     Ok(found)
 }
 
-/// Deletes every database in `root` but the current one. Returns its number, or `None` if there is none.
+/// Deletes every database in `root` but the current one, and returns the current one's number, if any.
 pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
-    // Sync the pointer first, or a power loss could revert it to a database that is deleted below.
+    // Sync the pointer file first, or a power loss could revert it to a database that is deleted below.
     sync_dir(root)?;
     let pointer = root.join(POINTER);
     let there = databases(root)?;

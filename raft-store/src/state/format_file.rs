@@ -1,8 +1,7 @@
 //! The file `format` in a data directory, which records its highest format level and the program's version.
 //!
 //! The file is synced before the state gets data of that level, so a program that is too old is refused
-//! before it opens a database. Its layout never changes: the level on the first line, the version on the
-//! second.
+//! before it opens a database. Its layout never changes: one line for the level, then one for the version.
 
 use crate::system::files::{if_there, io_error, write_durably};
 use holdfast_tables::codec::{PROGRAM, check_level};

@@ -1,6 +1,5 @@
 //! The applied state in RocksDB: one column family per [`Table`], swapped as a whole when a snapshot is
-//! installed. Recent commits are buffered in memory ([`crate::state::write_buffer`]), and a thread flushes
-//! them.
+//! installed. Recent commits are buffered in memory ([`crate::state::write_buffer`]).
 //!
 //! The directories are described in [`crate::state::directory`].
 
@@ -87,8 +86,7 @@ fn run_flusher(shared: &Weak<StateInner>, woken: &std::sync::mpsc::Receiver<()>)
     while !matches!(woken.recv_timeout(FLUSH_EVERY), Err(RecvTimeoutError::Disconnected)) {
         let Some(shared) = shared.upgrade() else { return };
         if let Err(error) = shared.current().flush() {
-            // The next commit returns this error and stops the replica, unless a snapshot has just replaced that
-            // database.
+            // The next commit returns this error and stops the replica, unless a snapshot replaces the state.
             tracing::error!(%error, "writing the state failed");
         }
     }
@@ -222,7 +220,7 @@ impl StateHandle {
         let cf_of_table = cf(&current.db, table)?;
         let bound = current.bounds.read(table);
         let (above, applied, snapshot) = {
-            // Take the layers and the snapshot under one lock, so that no entry is seen half applied.
+            // Read the write buffer and snapshot RocksDB under one lock, so no entry is seen half applied.
             let layers = current.layers();
             (layers.range(table, start, end, limit), layers.applied().0, current.db.snapshot())
         };
@@ -251,7 +249,7 @@ impl StateHandle {
                 .map(|row| row.map(|(key, value)| (key.into_vec(), value.into_vec())))
                 .collect::<Result<_, _>>()
                 .map_err(read_error)?;
-            // The scan began at or below the bound, so its first row is the table's first: raise the bound.
+            // If the scan found the table's first row, cache it, so that later scans skip the tombstones.
             if let Some(bound) = bound.filter(|bound| start <= bound.bound())
                 && let Some(first) = rows.first().map(|(key, _)| key.as_slice()).or(end)
             {
@@ -293,7 +291,7 @@ impl StateHandle {
     }
 
     /// Returns an upper estimate of the disk space that [`Self::checkpoint`] needs. Existing files are only
-    /// linked. The layers are written twice (WAL and tables), and RocksDB's memtables once.
+    /// linked. The write buffer is written twice (WAL and tables), and RocksDB's memtables once.
     pub fn checkpoint_bytes(&self) -> u64 {
         may_wait_for_disk();
         let current = self.current();
@@ -357,7 +355,7 @@ impl ReadState for StateHandle {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         may_wait_for_disk();
         let current = self.current();
-        // Read the layers before the database: a row leaves them only after it is flushed, so none is missed.
+        // Read the write buffer before the database: a row leaves it only once flushed, so none is missed.
         let (wanted, wanted_probe) = {
             let layers = current.layers();
             if let Some(known) = layers.get(table, key).or_else(|| layers.hot_rows.get(table, key)) {

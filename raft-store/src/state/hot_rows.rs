@@ -8,7 +8,7 @@
 use holdfast_tables::Table;
 use std::collections::HashMap;
 
-/// The tables that are cached, because many keys share their rows.
+/// The tables that are cached, because requests for many different keys read the same rows in them.
 const TABLES: [Table; 7] = [
     Table::Meta,
     Table::AccessTokens,
@@ -51,7 +51,7 @@ impl HotRows {
         self.tables[position(table)?].get(key).cloned()
     }
 
-    /// Returns the generation to pass to [`Self::keep_probe`], or `None` if `table` was already probed.
+    /// Returns the generation for [`Self::keep_probe`], or `None` if it is known whether `table` is empty.
     pub fn wants_probe(&self, table: Table) -> Option<Generation> {
         (!self.is_empty.contains_key(&table)).then_some(self.generation)
     }

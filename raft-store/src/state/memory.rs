@@ -8,14 +8,13 @@ pub struct StateMemory {
 }
 
 impl StateMemory {
-    /// The default budget, which fits the lease pages of three million held keys.
+    /// The default budget, which caches the expiries (lease pages) of three million held keys.
     pub const BYTES_DEFAULT: u64 = 192 << 20;
     /// The smallest budget. With less, RocksDB would write a file for nearly every batch.
     pub const BYTES_MIN: u64 = 128 << 20;
     /// The largest budget. It exceeds any controller's memory, so a larger value is a mistake.
     pub const BYTES_MAX: u64 = 1 << 40;
 
-    /// Returns `None` unless `bytes` is between [`Self::BYTES_MIN`] and [`Self::BYTES_MAX`].
     pub fn new(bytes: u64) -> Option<Self> {
         (Self::BYTES_MIN..=Self::BYTES_MAX).contains(&bytes).then_some(Self { bytes })
     }

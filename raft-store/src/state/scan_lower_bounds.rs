@@ -33,7 +33,7 @@ impl Default for VersionedBounds {
 #[derive(Debug, Default)]
 pub struct LowerBounds(Mutex<VersionedBounds>);
 
-/// A bound and the generation in which it was read.
+/// A table's cached lower bound, and the write counter's value when it was read.
 #[derive(Debug)]
 pub struct Reading {
     table: Table,
@@ -63,7 +63,7 @@ impl LowerBounds {
         self.0.lock()
     }
 
-    /// Returns a table's bound. Take the snapshot next, and use the bound only if it [`Self::still_holds`].
+    /// Returns a table's bound. Take RocksDB's snapshot next; use the bound only if it [`Self::still_holds`].
     pub fn read(&self, table: Table) -> Reading {
         let known = self.known();
         Reading { table, generation: known.generation, bound: known.bounds[table as usize].clone() }
@@ -84,7 +84,8 @@ impl LowerBounds {
         }
     }
 
-    /// Begins a write, and lowers the bounds to `rows`: at least each table's first. One write at a time.
+    /// Begins a write, and lowers the bounds to `rows`, which must include each written table's lowest key.
+    /// Writes must not overlap.
     pub fn write<'a>(&self, rows: impl IntoIterator<Item = (Table, &'a [u8])>) -> Writing<'_> {
         let mut known = self.known();
         assert!(known.generation.is_multiple_of(2), "two writes to the state at once");

@@ -112,9 +112,8 @@ impl Rows {
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    /// An arena of all values, including overwritten ones. With one allocation per value, the flusher would
-    /// free them a second later, and the state thread would keep getting memory that is cold in the CPU
-    /// cache.
+    /// An arena of all values, including overwritten ones. Separate allocations would be freed a second
+    /// later, so the state thread would keep getting memory that is cold in the CPU cache.
     values: Vec<u8>,
     /// The memory used by keys and per-row overhead.
     key_bytes: usize,
@@ -140,7 +139,7 @@ impl Layer {
         Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }
     }
 
-    /// Returns true if the row is an action that cannot exist below this layer.
+    /// Returns true for a row of `actions` that an entry of this layer created, so that nothing older has it.
     fn is_new(&self, table: Table, key: &[u8]) -> bool {
         let made = || key.get(..row_keys::ACTION_BYTES).and_then(row_keys::split_action);
         table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)
@@ -225,7 +224,7 @@ pub struct Layers {
     pub fresh: Layer,
     /// The layer that is being written to the database.
     pub flushing: Option<Arc<Layer>>,
-    /// The row cache. It shares this lock, so that it is cleared exactly when `flushing` stops shadowing it.
+    /// The row cache. It shares the layers' lock, so that it is cleared exactly when a flush makes it stale.
     pub hot_rows: HotRows,
 }
 

@@ -1,5 +1,3 @@
-//! The clocks that a replica reads.
-
 pub use holdfast_types::boot_clock::boot_ms;
 
 /// Returns the wall clock in milliseconds since the epoch, and at least 1.

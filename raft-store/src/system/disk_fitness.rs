@@ -8,13 +8,13 @@ use tokio::sync::watch;
 
 /// A disk is stuck if a write takes this many election timeouts.
 const STUCK_TIMEOUTS: u64 = 4;
-/// The lowest threshold for a stuck disk, since a healthy disk occasionally takes this long.
+/// A shorter write never makes a disk count as stuck, since a healthy disk occasionally takes this long.
 const STUCK_MS_MIN: u64 = 1_000;
-/// A stuck disk is fit again after this many thresholds without a stuck write. It is more than one, so that a
-/// disk whose every sync is too slow does not appear fit between two syncs.
+/// A stuck disk is fit again after this multiple of the stuck-write timeout without another such write. It
+/// exceeds one, so that a disk whose every sync is too slow does not appear fit between two syncs.
 const WELL_AGAIN_LIMITS: u64 = 2;
 
-/// The reason why a replica must not lead.
+/// The disk problem for which a replica must not lead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     #[error("the disk is full: {free} bytes are free, and {reserve} are reserved")]

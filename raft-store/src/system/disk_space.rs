@@ -12,7 +12,7 @@ pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
 pub const ROOM_PERCENT: u64 = 125;
 /// The prefix of the error message for a failed flush or compaction.
 pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";
-/// The size of the test write in [`check_writable`]. A flush needs a file for each table.
+/// The files and bytes that [`check_writable`] writes as a test. RocksDB's flush needs a file for each table.
 const TRIAL_FILES: usize = 64;
 const TRIAL_BYTES: usize = 1 << 20;
 

@@ -10,7 +10,6 @@ pub fn io_error(error: impl std::fmt::Display) -> io::Error {
     io::Error::other(error.to_string())
 }
 
-/// Converts a `NotFound` error into `None`.
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -33,8 +32,7 @@ pub fn sync_parent(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Atomically and durably replaces a file, keeping its mode and owner. A crash can leave the temporary file
-/// `.NAME.RANDOM` behind.
+/// Atomically and durably replaces a file, keeping its mode and owner. A crash can leave `.NAME.RANDOM`.
 #[track_caller]
 pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     may_wait_for_disk();

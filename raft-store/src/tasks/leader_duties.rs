@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// The idle time after which a leader proposes a tick. Outage detection (`QUIET_MS_MAX`) relies on it.
+/// The idle time after which a leader proposes an empty entry. Outage detection (`QUIET_MS_MAX`) needs it.
 pub const TICK_AFTER_MS: u64 = 1_000;
-/// The idle time after which a leader ticks up to the next checksum, so that the last writes are compared.
+/// The idle time after which a leader pads the log to the next checksum, so that replicas compare all writes.
 const COMPARE_AFTER_MS: u64 = 10_000;
 /// Most bytes of log entries between two snapshots. The log keeps two such intervals, plus files left by the
 /// last purge. During a transfer it keeps one more, and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
@@ -26,7 +26,7 @@ const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 /// Most consecutive sweep or time-limit entries before the other duties are checked again.
 const IN_A_ROW_MAX: usize = 64;
 /// After this many election timeouts without a leader, a replica stands for election even if its disk is
-/// unfit. It may have the newest log, so that no one else can win. It then replicates that log and steps
+/// unfit, since it may have the newest log and so be the only one that can win. It then replicates and steps
 /// down.
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
 /// The delay before retrying a request that produced no snapshot, for example while checksums differ.
@@ -111,7 +111,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     if !leads_with_quorum(&replica.metrics(), &replica.election) {
         return Ok(());
     }
-    // Tick when idle, or after a restart the gap in the log would count as an outage.
+    // Write an empty entry when idle, or after a restart the gap in the log would count as an outage.
     if boot_ms().saturating_sub(last_applied.1) >= TICK_AFTER_MS {
         propose(replica, Command::Tick, None).await;
     }

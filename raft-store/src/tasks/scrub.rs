@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 const SCRUB_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The pause after each [`crate::rocksdb::health::PIECE_BYTES`], which limits a scrub to 20 MB/s.
+/// The pause after each [`crate::rocksdb::health::PIECE_BYTES`], which limits the scan to 20 MB/s.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
@@ -20,7 +20,7 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
     )
 }
 
-/// Scrubs the state, the log and the snapshot once. Returns `None` if the replica has stopped.
+/// Verifies the checksums of the state, the log and the snapshot. Returns `None` if the replica has stopped.
 fn scrub(weak: &Weak<Replica>, ended: &Ended) -> Option<()> {
     let replica = weak.upgrade()?;
     let storage = &replica.storage;

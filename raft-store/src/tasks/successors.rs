@@ -1,5 +1,5 @@
-//! Records outages and restores, from which the state machine decides whether this cluster or its restore
-//! keeps serving ([`holdfast_tables::SuccessorsRecord`]). Also relays the verdict between the two.
+//! Records outages and restores, from which the state machine decides whether this cluster or its restored
+//! copy keeps serving ([`holdfast_tables::SuccessorsRecord`]). Also relays the verdict between the two.
 
 use crate::forwarding::{LeaderSearch, propose_at};
 use crate::in_flight::InFlight;
@@ -20,9 +20,9 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// An idle leader ticks every second, so a longer pause between entries may mean that it has no quorum.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-/// A member tells a restore to yield only if its own cluster has served for this long.
+/// A member tells a restored copy of its cluster to stop only if its own cluster has served for this long.
 const TELL_AFTER: Duration = Duration::from_secs(4);
-/// A follower judges a restore only if the leader has had this long to record the last outage.
+/// A follower reports a restored copy only once the leader has had this long to record the last outage.
 const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
 
 /// Measures how long entries have been committed under one leader, as proof that the cluster is serving.
@@ -66,14 +66,15 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     replica.life.cancel.run_until_cancelled(watch).await;
 }
 
-/// Judges or yields to the other cluster. Every member does this, since the leader may not reach it.
+/// Proposes to decide between this cluster and a restored copy, or to stop as the original cluster demands.
+/// Every member does this, since the leader may not reach the other cluster.
 async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
     let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
     let record = view.successors()?;
     let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // Demand a yield only while serving, so that a lone returning member cannot stop the only live cluster.
+    // Stop a restored copy only while serving, or a lone member could stop the only live cluster.
     others.set_outlasted(if served >= TELL_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -92,14 +93,15 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     Ok(())
 }
 
-/// Returns the command to judge one new successor. The others' ages would be stale after its commit.
+/// Returns the command that decides between this cluster and one newly found restored copy. Only one is
+/// taken, since the ages of the others would be stale after its commit.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
     Some(SuccessorCommand::Judge { successor, wall_ms: wall_ms() })
 }
 
-/// On the leader, records outages and judges successors. `examined_term` is the last term it has checked.
+/// On the leader, records outages and decides about restored copies. `examined_term` was checked last.
 async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     let endpoint = &replica.endpoint;
@@ -113,11 +115,11 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         return Ok(());
     }
     if replica.awaits_raise().is_some() {
-        // Skip this term: older releases wrote no idle ticks, so a gap in their log proves no outage.
+        // Skip this term: older releases wrote nothing when idle, so a gap in their log proves no outage.
         *examined_term = Some(term);
         return Ok(());
     }
-    // Record any outage before judging, because a verdict is final.
+    // Record any outage before deciding whether a restored copy replaces this cluster, since that is final.
     if *examined_term != Some(term) {
         let Some((at_ms, leaderless_ms)) = replica.stamper.term_start(term) else { return Ok(()) };
         if let Some(outage) = outage_before(replica, &view, term, at_ms, leaderless_ms)?
@@ -128,7 +130,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
     }
     let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
-    // Do not judge without a recent quorum: an ongoing outage is recorded only at its end.
+    // Decide nothing without a recent quorum: an ongoing outage is recorded only at its end.
     if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
         return Ok(());
     }
@@ -162,7 +164,6 @@ fn outage_before<R: ReadState>(
     }))
 }
 
-/// Proposes `command`, and returns whether it is known to be applied.
 async fn propose(replica: &Replica, command: Command) -> bool {
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     replica.write_entry(bytes, None, PROPOSE_DEADLINE).await.is_ok()

@@ -43,7 +43,7 @@ pub enum RpcError {
     NoAnswer(String),
 }
 
-/// A connection to a member that has accepted the hello.
+/// A connection to a member that has accepted the handshake.
 pub struct Connection {
     pub frames: Frames,
     pub versions: Versions,
@@ -228,7 +228,6 @@ impl RpcClient {
     }
 }
 
-/// A pool with one RPC client per member.
 pub struct RpcClients {
     endpoint: Arc<Endpoint>,
     clients: Mutex<HashMap<u64, Arc<RpcClient>>>,

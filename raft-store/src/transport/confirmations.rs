@@ -13,7 +13,6 @@ use tokio::sync::Notify;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
     pub term: u64,
-    /// A sequence number from `Confirmations::next_number`.
     pub number: u64,
 }
 

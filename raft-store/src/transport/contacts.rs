@@ -10,7 +10,7 @@ pub enum Problem {
     /// The process at the member's address has a new disk.
     #[error("lost disk: remove this member, then add the new one")]
     LostDisk,
-    /// The member's disk lacks a start that was seen before, so it is a copy or was rolled back.
+    /// The member's disk lacks a process start that was seen before, so it is a copy or was rolled back.
     #[error(
         "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it"
     )]
@@ -56,7 +56,6 @@ impl Contact {
 #[derive(Default)]
 pub struct Contacts {
     contacts: Mutex<BTreeMap<u64, Contact>>,
-    /// The counter that numbers dials.
     dials: AtomicU64,
     /// For each member that refuses this leader's snapshots, the reason.
     snapshot_refusals: Mutex<BTreeMap<u64, String>>,

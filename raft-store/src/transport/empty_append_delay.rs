@@ -5,7 +5,7 @@
 //! follows in that time. The response to that entry supersedes its response. If a caller on the follower
 //! waits for the commit index, the append is sent at once ([`Hurries`]).
 //!
-//! Entries, probes and a connection's first message are never delayed.
+//! Entries, openraft's searches for a matching log, and a connection's first message are never delayed.
 
 use crate::raft::types::{LogId, TypeConfig};
 use openraft::raft::AppendEntriesRequest;

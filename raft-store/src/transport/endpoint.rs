@@ -25,8 +25,7 @@ pub struct Endpoint {
     pub membership: MembershipView,
     /// The TLS configuration for peer connections, or `None` if they are plain.
     pub tls: Option<PeerTls>,
-    /// The members' addresses as each peer has reported them, to check certificates of members not known here
-    /// yet.
+    /// The members' addresses as each peer reported them, to check certificates of members unknown here.
     told_addrs: Mutex<BTreeMap<u64, MemberAddrs>>,
     /// True once this member has applied its own addition, and so can check peers' certificates by name.
     knows_members: watch::Sender<bool>,
@@ -35,7 +34,7 @@ pub struct Endpoint {
     pub other_clusters: OtherClusters,
     pub contacts: Contacts,
     pub confirmations: Confirmations,
-    /// The newest start of each disk that was seen.
+    /// The newest process start seen of each peer's disk, to detect a copied or rolled-back disk.
     seen: watch::Sender<BTreeMap<DiskIdentity, Start>>,
     /// The last refusal for each sender id, so that repeats are not logged.
     refused: Mutex<BTreeMap<u64, Refusal>>,
@@ -91,7 +90,7 @@ impl Endpoint {
         }
     }
 
-    /// Builds a greeting with this member's sightings and, with TLS, the members' addresses.
+    /// Builds a greeting with the IPs that peers have connected from and, with TLS, the members' addresses.
     pub fn greeting<T>(&self, content: T) -> Greeting<T> {
         let mut greeting = Greeting::new(content);
         self.sightings.report(&mut greeting);
@@ -167,7 +166,7 @@ impl Endpoint {
         Ok(OpeningReply::Welcome { identity, starts, url: self.url.clone() })
     }
 
-    /// Checks that a welcome comes from the intended member, and that its version is compatible.
+    /// Checks that a handshake's reply comes from the intended member, and that its version is compatible.
     pub fn welcomed(
         &self,
         (target, node): (u64, &Member),
@@ -194,8 +193,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns the naming for an unnamed process at a member's address, if the *committed* membership records
-    /// its disk. An uncommitted entry could still be truncated, and its id given to another process.
+    /// Returns the ids to assign to a new process at a member's address, if the *committed* membership
+    /// records its disk. An uncommitted entry could still be truncated, and its id given to another process.
     pub fn name_for(
         &self,
         (target, node): (u64, &Member),
@@ -212,7 +211,7 @@ impl Endpoint {
             ));
         }
         if !self.membership.leads() {
-            // Only a leader assigns names: a lagging follower may know the process by a removed id.
+            // Only a leader assigns member ids: a lagging follower may know the process by a removed id.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
         if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {
@@ -233,7 +232,7 @@ impl Endpoint {
         why
     }
 
-    /// Records the starts of disk `identity`. Returns false if they lack a start that was seen before.
+    /// Records the process starts of disk `identity`. Returns false if they lack one that was seen before.
     pub fn saw(&self, identity: DiskIdentity, starts: &Starts) -> bool {
         let mut may = true;
         self.seen.send_if_modified(|seen| {
@@ -247,7 +246,7 @@ impl Endpoint {
         may
     }
 
-    /// Resolves when a start of disk `identity` newer than `than` is seen.
+    /// Resolves when a process on disk `identity` is seen that started later than `than`.
     pub async fn until_newer(&self, identity: DiskIdentity, than: Start) {
         let mut seen = self.seen.subscribe();
         if seen.wait_for(|seen| seen.get(&identity).is_some_and(|now| *now != than)).await.is_err() {

@@ -13,7 +13,7 @@ pub struct KnownSender {
     pub recorded: Option<DiskIdentity>,
     /// Whether the sender's removal has been applied here.
     pub removed: bool,
-    /// The newest start of the sender's disk that was seen here.
+    /// The newest process start on the sender's disk that was seen here.
     pub seen: Option<Start>,
 }
 
@@ -46,7 +46,7 @@ pub fn judge(
     if !hello.starts.are_plausible() {
         return Err(Refusal::SetBack(hello.starts.last().number));
     }
-    // Require at least the minimum level, to which a leader raises an old cluster without asking.
+    // Require at least the minimum format level, since a leader raises an old cluster to it without asking.
     let needed = format_level.max(FORMAT_LEVEL_MIN);
     if versions.format_level_max < needed {
         return Err(Refusal::Other(lacks_level("the member that connects", versions, needed)));

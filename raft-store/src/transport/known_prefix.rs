@@ -1,15 +1,13 @@
 //! Spares a new leader the round trips in which openraft searches for the end of a follower's log.
 //!
-//! openraft streams no entries to a follower until a probe has succeeded. The first probe costs a round trip,
-//! and if it fails a binary search follows, which takes seconds on a slow link. But the leader can predict
-//! most of the responses:
+//! openraft streams no entries to a follower until a probe has found where their logs match. A failed probe
+//! starts a binary search, which takes seconds on a slow link. But the leader can predict most responses:
 //!
 //! - A follower's pulse says how far its log is committed and durable, and roughly where it ends.
 //! - A follower's vote says where its log ends. That log is durable, and no earlier leader can change it.
 //!
-//! Only entries of earlier terms are assumed to match. Raft never commits those by counting replicas, so no
-//! commit depends on this. openraft also takes these responses as proof of leadership, so reads need
-//! [`super::confirmations`].
+//! Only entries of earlier terms are assumed to match, and Raft never commits those by counting replicas.
+//! openraft takes these predicted responses as proof of leadership, so reads need [`super::confirmations`].
 
 use super::endpoint::Endpoint;
 use crate::election::pulse::Pulse;
@@ -33,7 +31,7 @@ where
     let end = endpoint.confirmations.log_of_voter(target, term);
     let has_acknowledged = |index: u64| endpoint.contacts.has_acknowledged(target, term, index);
     let prev: Option<LogId> = request.prev_log_id.filter(|prev| !has_acknowledged(prev.index));
-    // The pulse may be stale, but a false conflict only makes the leader resend entries.
+    // The follower's log end may be stale, but a false conflict only makes the leader resend entries.
     if let Some(end) = end.or(last_log.map(Into::into))
         && let Some(log_id) = prev.filter(|prev| *prev > end || prev.index > end.index)
         && !has_acknowledged(end.index + 1)
@@ -46,7 +44,7 @@ where
     };
     let last =
         prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
-    // Record them as acknowledged, so that a later conflict is detected as data loss.
+    // Record the skipped entries as acknowledged, so that a later conflict is detected as data loss.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }

@@ -29,7 +29,7 @@ struct PeerConnections {
 }
 
 impl PeerConnections {
-    /// Sets the link if member `id` is the leader. Returns whether that changed anything.
+    /// Sets the connection's state if member `id` is the leader. Returns whether that changed anything.
     fn set(&mut self, id: u64, to: Link) -> bool {
         match &mut self.leader {
             Some((leader, link)) if leader.id == id => std::mem::replace(link, to) != to,

@@ -1,7 +1,7 @@
 //! Peer traffic: a binary stream on its own listener.
 //!
-//! Every connection begins with a [`wire::Hello`] that names the sender, the receiver and the purpose ([`hello`]
-//! decides whether it is accepted), or with a question to a process that has no name yet
+//! Every connection begins with a [`wire::Hello`] that names the sender, the receiver and the purpose
+//! (checked by [`hello`]), or with a question to a process that has no member id yet
 //! ([`crate::membership::waiting`]):
 //!
 //! ```text

@@ -30,7 +30,8 @@ use tokio::time::{sleep_until, timeout};
 
 /// How long a logged refusal is suppressed, since a refused process retries many times a second.
 const LOG_AGAIN: Duration = Duration::from_secs(60);
-/// Timeout for all hints of a dial. Below [`HELLO_TIMEOUT`], so a silent hint cannot hide the name's result.
+/// The timeout for dialling the IPs at which a member was last seen. It is below [`HELLO_TIMEOUT`], so that a
+/// silent one cannot hide the result of dialling the member's recorded address.
 const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
 /// Most refusal reasons that are remembered to suppress duplicate log lines.
 const REASONS_MAX: usize = 64;
@@ -76,7 +77,7 @@ pub async fn open(
     Ok((frames, answer))
 }
 
-/// Adds a hint to a connection error if the name in `addr` resolves to loopback.
+/// Adds advice to a connection error if the name in `addr` resolves to loopback.
 fn with_loopback_hint(addr: &str, error: io::Error) -> io::Error {
     let name = host(addr);
     match holdfast_resolver::cached(&name).first().map(SocketAddr::ip) {
@@ -96,8 +97,8 @@ fn timed_out(addr: &str) -> io::Error {
     io::ErrorKind::TimedOut.into()
 }
 
-/// Like [`open`], but also tries `hints` if `addr` fails or is slow. A hint counts only if the member on
-/// `disk` welcomes the hello there; otherwise the result is that of `addr`.
+/// Like [`open`], but if `addr` fails or is slow, also tries `hints`, the addresses at which the member was
+/// seen. A hint counts only if the member on `disk` accepts there; otherwise the result is that of `addr`.
 pub async fn open_member(
     (addr, hints): (&str, &[SocketAddr]),
     disk: DiskIdentity,

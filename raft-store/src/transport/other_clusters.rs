@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 /// The number of the greeting extension that carries the [`RestoreOrigin`].
 const RESTORE_ORIGIN: u16 = 3;
-/// The number of the greeting extension that names a restored cluster that must yield.
+/// The number of the greeting extension that names a restored cluster that must stop serving.
 const MUST_YIELD: u16 = 4;
 /// How long another cluster is remembered. A live one redials every second, and a dial takes up to 2.5 s.
 const FORGET_AFTER: Duration = Duration::from_secs(8);
 /// Longer ids and URLs are ignored.
 const TEXT_BYTES_MAX: usize = 512;
 
-/// A successor that has responded at a member's address.
+/// A cluster restored from this one that has responded at a member's address.
 #[derive(Clone)]
 struct Responder {
     peer_addr: String,
@@ -36,11 +36,11 @@ pub struct OtherClusters {
     own: Mutex<Option<RestoreOrigin>>,
     /// When each controller of another cluster has last connected, by its cluster's id and its URL.
     callers: Mutex<BTreeMap<(String, String), Instant>>,
-    /// The successors, by the id of the member at whose address they responded.
+    /// The clusters restored from this one, by the id of the member at whose address they responded.
     responders: Mutex<BTreeMap<u64, Responder>>,
-    /// The successors that must yield ([`holdfast_tables::SuccessorsRecord::outlasted`]).
+    /// The restored clusters that must stop serving ([`holdfast_tables::SuccessorsRecord::outlasted`]).
     outlasted: Mutex<Vec<String>>,
-    /// The cluster that has told this one to yield since the last [`Self::take_order_to_yield`].
+    /// The cluster that has told this one to stop serving since the last [`Self::take_order_to_yield`].
     told_by: Mutex<Option<String>>,
 }
 
@@ -53,7 +53,7 @@ impl OtherClusters {
         cluster_ids.clone_into(&mut self.outlasted.lock());
     }
 
-    /// Adds the order to yield to `hello`, if a successor that must yield is at the address of `member`.
+    /// Adds an order to stop to `hello`, if a restored cluster that must stop is at the address of `member`.
     pub fn tell<T>(&self, member: u64, hello: &mut Greeting<T>) {
         let responder = self.responders.lock().get(&member).map(|it| it.origin.cluster_id.clone());
         if let Some(id) = responder.filter(|id| self.outlasted.lock().contains(id)) {
@@ -61,12 +61,12 @@ impl OtherClusters {
         }
     }
 
-    /// Takes the id of the cluster that has told this one to yield. Every dial repeats that order.
+    /// Takes the id of the cluster that has told this one to stop serving. Every dial repeats that order.
     pub fn take_order_to_yield(&self) -> Option<String> {
         self.told_by.lock().take()
     }
 
-    /// If this cluster was restored, records the hello of another cluster and adds the origin to its refusal.
+    /// If this cluster was restored, records another cluster's hello, and describes the restore in `refusal`.
     pub fn refuse<T>(&self, hello: &Hello, extensions: &[(u16, Vec<u8>)], refusal: &mut Greeting<T>) {
         let Some(own) = self.own.lock().clone() else { return };
         refusal.extensions.push((RESTORE_ORIGIN, encode(&own)));
@@ -84,7 +84,7 @@ impl OtherClusters {
         }
     }
 
-    /// Records whether `response`, from the address of `member`, came from a successor of `cluster_id`.
+    /// Records whether `response`, from the address of `member`, came from a restored copy of `cluster_id`.
     pub fn learn<T>(&self, cluster_id: &str, member: u64, peer_addr: &str, response: &Greeting<T>) {
         let extension = response.extensions.iter().find(|(number, _)| *number == RESTORE_ORIGIN);
         let origin = extension.and_then(|(_, bytes)| decode_small::<RestoreOrigin>(bytes).ok());
@@ -99,7 +99,7 @@ impl OtherClusters {
         }
     }
 
-    /// Returns the successors that have responded recently, with their ages updated.
+    /// Returns the restored copies of this cluster that have responded recently, with their ages updated.
     pub fn successors(&self) -> Vec<RestoreOrigin> {
         let aged = |Responder { mut origin, seen, .. }: Responder| {
             origin.ran_ms = origin.ran_ms.saturating_add(seen.elapsed().as_millis() as u64);

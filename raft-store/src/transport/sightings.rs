@@ -4,9 +4,8 @@
 //! connections show where it is. Members gossip these sightings in their greetings, so that two that have
 //! both moved find each other through a third.
 //!
-//! A sighting is only a hint: it may be stale, or belong to a NAT gateway, a relay or another interface. It
-//! is dialled in addition to the name, with the same checks, and any response but the member's welcome is
-//! ignored.
+//! A sighting may be stale, or belong to a NAT gateway, a relay or another interface. So it is dialled in
+//! addition to the name, with the same checks, and any response but the member's welcome is ignored.
 
 use super::wire::Greeting;
 use crate::identity::address::host;
@@ -17,7 +16,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// The number of the greeting extension that carries the sightings.
+/// The number of the greeting extension that carries the IP addresses from which members have connected.
 const SIGHTINGS: u16 = 2;
 
 /// The source address of the latest accepted hello of each member.
@@ -29,7 +28,7 @@ impl OneVersion for Sources {}
 #[derive(Default)]
 pub struct Sightings {
     own: Mutex<Sources>,
-    /// The sightings that peers have reported, by the reporting member.
+    /// The members' source addresses that peers have reported, by the reporting peer.
     reported: Mutex<BTreeMap<u64, Sources>>,
 }
 
@@ -49,7 +48,7 @@ impl Sightings {
         }
     }
 
-    /// Adds this member's own sightings to a greeting.
+    /// Adds to a greeting the IP addresses from which members have connected to this one.
     pub fn report<T>(&self, greeting: &mut Greeting<T>) {
         let own = self.own.lock();
         if !own.0.is_empty() {
@@ -57,7 +56,7 @@ impl Sightings {
         }
     }
 
-    /// Records the sightings in the greeting of member `by`. An unreadable extension counts as absent.
+    /// Records the source addresses in the greeting of member `by`. An unreadable extension counts as absent.
     pub fn learn<T>(&self, by: u64, greeting: &Greeting<T>) {
         let extension = greeting.extensions.iter().find(|(number, _)| *number == SIGHTINGS);
         let sources = extension.and_then(|(_, bytes)| decode_small::<Sources>(bytes).ok());

@@ -39,7 +39,7 @@ impl Spares {
         self.open().retain(|id, (node, _)| members.get(id) == Some(node));
         let lacking = members.into_iter().filter(|(id, _)| !self.open().contains_key(id));
         let dials = lacking.map(|(id, node)| async move {
-            // Ignore failures, which the pulses report anyway.
+            // Ignore failures, which the failure detector reports anyway.
             if let Ok(connection) = connect(endpoint, id, &node, Mode::Append).await {
                 self.put(id, node, connection.frames);
             }

@@ -1,8 +1,7 @@
 //! Messages between peers: bincode behind a version byte ([`holdfast_tables::codec`]).
 //!
-//! The first frame in each direction is a [`Greeting`]. Its layout never changes, including [`Opening`],
-//! [`OpeningReply`] and their parts; later versions add extensions instead. Later frames use the newest
-//! protocol that both sides speak:
+//! The first frame in each direction is a [`Greeting`]. Its layout and that of its parts never change; later
+//! versions add extensions instead. Later frames use the newest protocol that both sides speak:
 //!
 //! - A new request or reply is appended to its enum, and is sent only to a peer whose [`Versions`] have its protocol.
 //! - A message that gains a field gets a new version ([`holdfast_tables::codec::Format`]), keyed by protocol
@@ -55,7 +54,6 @@ impl Versions {
         (newest >= self.protocol_min.max(other.protocol_min)).then_some(newest)
     }
 
-    /// Returns whether the program supports format `level`.
     pub fn has_level(&self, level: u32) -> bool {
         (self.format_level_min..=self.format_level_max).contains(&level)
     }
@@ -122,7 +120,7 @@ pub struct Hello {
     pub mode: Mode,
 }
 
-/// Assigns `naming` to the waiting process, provided that its disk has `identity`.
+/// Assigns a cluster id and member id (`naming`) to a new process, provided that its disk has `identity`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Bind {
     pub identity: DiskIdentity,
@@ -221,7 +219,7 @@ pub enum Reply {
     MayLead(bool),
     /// The peer's published checksums: log index and value.
     Checksums(Vec<(u64, u64)>),
-    /// Whether the decision changed anything.
+    /// Whether the operator's choice of a checksum changed anything.
     ChecksumAccepted(Result<bool, MemberError>),
     /// Whether the format level has changed.
     FormatLevelRaised(Result<bool, MemberError>),
@@ -229,7 +227,7 @@ pub enum Reply {
     Unused,
     Pulse(Pulse),
     Probe,
-    /// The handler's response, or `None` if the peer has no handler yet.
+    /// The controller's response to a relayed message, or `None` if the peer has no handler yet.
     Relayed(Option<Vec<u8>>),
 }
 
@@ -349,7 +347,7 @@ impl From<AppendResult<TypeConfig>> for StreamReply {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Into::into)),
-            // Drop the hint: the leader derives its own from pulses and votes (`super::known_prefix`).
+            // Drop openraft's hint of where this log ends: the leader predicts it (`super::known_prefix`).
             Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }

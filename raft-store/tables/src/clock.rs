@@ -8,7 +8,7 @@
 use bincode::{Decode, Encode};
 use holdfast_types::planted::{Bug, planted};
 
-/// After this long without a leader, heartbeats of earlier terms no longer count as fresh.
+/// After this long without a leader, drones' heartbeats from earlier terms no longer count as fresh.
 pub const LONG_OUTAGE_MS: u64 = 5_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,8 +17,8 @@
 //!   other, keep the old struct under another name and implement [`Format`]: write the old struct below the new level, and read both.
 //!   Below that level the field must keep the value with which an old record is read. A type that is only a part of others marks its
 //!   new layout itself, as `added_fields.rs` in `holdfast-types` does.
-//! - **A variant** is appended to its enum, and `Command::level` names its level. `apply` refuses it below
-//!   that level. So does `Store::propose`, because a leader that cannot decode a proposal leaves its outcome
+//! - **A variant** is appended to its enum, and `Command::level` names its level. Below it, `apply` refuses
+//!   the variant. So does `Store::propose`, because a leader that cannot decode it leaves the outcome
 //!   unknown.
 //! - **A table** is appended to [`crate::Table`], and is written only from the new level on.
 //! - **A changed rule** of `apply` must check the current format level.
@@ -43,19 +43,19 @@ pub const FORMAT_LEVEL_MAX: u32 = 7;
 pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 /// From this level on, starting a key that has files is refused unless the request asks for files.
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
-/// From this level on, the first start with a new version can be undone whatever the origin of its files, and
-/// only a restore clears a pending undo.
+/// From this level on, a key's first start with a new template version can be undone whatever the origin of
+/// its files, and only restoring those files clears a pending undo.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// From this level on, access tokens can have the role `lock`.
 pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
 /// From this level on, only the template that last used a key's files may start with them.
 pub const FORMAT_LEVEL_OWNED_FILES: u32 = 7;
 /// From this level on, a tenant may start only templates granted to it, and may not run its own commands
-/// where their secrets are.
+/// where it could read those templates' secrets.
 pub const FORMAT_LEVEL_GRANTS: u32 = 7;
 /// From this level on, the event that frees a lock names its holder, and says how the lock ended.
 pub const FORMAT_LEVEL_LOCK_ENDS: u32 = 7;
-/// From this level on, a drone's late report that it stopped an unrenewed backend replaces the reason `lost`.
+/// From this level on, a drone's late report that a backend's key expired replaces the end reason `lost`.
 pub const FORMAT_LEVEL_LATE_ENDS: u32 = 7;
 /// The version byte of types that have only ever had one layout.
 const VERSION: u8 = 1;
@@ -217,8 +217,7 @@ pub fn decode<T: Format>(bytes: &[u8]) -> Result<T, StateError> {
 }
 
 /// Like [`decode`], with a low allocation limit for messages from unauthenticated peers. The decoder
-/// allocates and zeroes a claimed length before reading, so a few bytes could otherwise tie up much memory
-/// and CPU.
+/// allocates and zeroes a claimed length before reading, so a few bytes could tie up much memory and CPU.
 pub fn decode_small<T: OneVersion>(bytes: &[u8]) -> Result<T, StateError> {
     match bytes.split_first() {
         Some((&VERSION, body)) => whole(read_within(body, standard().with_limit::<SMALL_BYTES_MAX>())?),

@@ -4,7 +4,7 @@ pub const HOUR_MS: u64 = 60 * 60 * 1000;
 pub const WEEK_MS: u64 = 7 * 24 * HOUR_MS;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 /// Checksums are published at multiples of this log index. It is small so that an idle cluster compares soon,
-/// after at most fifteen ticks. The schedule must depend on the index alone: a diverged replica that
+/// after at most fifteen empty entries. The schedule must depend on the index alone: a diverged replica that
 /// published at other indexes would never be detected.
 pub const CHECKSUM_EVERY: u64 = 16;
 /// Published checksums are kept in levels. Each level keeps the newest [`CHECKSUMS_PER_LEVEL`] multiples of its spacing,
@@ -14,13 +14,13 @@ pub const CHECKSUM_LEVEL_FACTOR: u64 = 16;
 /// have common indexes even if one of them is two snapshot intervals behind.
 pub const CHECKSUM_LEVELS: u32 = 4;
 pub const CHECKSUMS_PER_LEVEL: u64 = 16;
-/// Most published checksums that are kept: all levels, plus one for a split and one for the last acceptance.
+/// Most checksums that are kept: all levels, one on which replicas differ, and one that an operator accepted.
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
-/// Most checksums in the record of a split, which has one per member.
+/// Most checksums in the record of a disagreement between replicas, which has one per member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
-/// How many recent outages are recorded. A restore supersedes the cluster only if it was made during one.
+/// How many outages are recorded. A restored copy replaces the cluster only if it was made during one.
 pub const OUTAGES_KEPT: usize = 16;
-/// How many judged restores are remembered. This is more than a cluster has members.
+/// How many restored copies a cluster remembers having decided about. This is more than it has members.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

@@ -7,8 +7,7 @@ use bincode::{Decode, Encode};
 
 impl OneVersion for MemberIdsRecord {}
 
-/// `meta/member_ids`: the current members, and every id that was ever used. An id belongs to one disk
-/// forever, so it is never reused.
+/// `meta/member_ids`: the current members, and every id that was ever used, so that none is reused.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MemberIdsRecord {
     /// The ids ever used, as inclusive ranges that are sorted and not adjacent.
@@ -18,7 +17,6 @@ pub struct MemberIdsRecord {
 }
 
 impl MemberIdsRecord {
-    /// Returns whether `id` was ever used.
     pub fn contains(&self, id: u64) -> bool {
         self.ranges.iter().any(|(first, last)| (*first..=*last).contains(&id))
     }
@@ -36,7 +34,6 @@ impl MemberIdsRecord {
         }
     }
 
-    /// Marks `id` as used.
     pub fn insert(&mut self, id: u64) {
         if self.contains(id) {
             return;

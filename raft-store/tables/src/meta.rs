@@ -72,14 +72,14 @@ pub struct ProgressRecord {
 /// `meta/checksums`: the record of diverged replicas (invariant 6). Absent until checksums first differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ChecksumsRecord {
-    /// The unresolved split, if any. While it is set, no key is acquired.
+    /// The unresolved disagreement between the voters' checksums, if any. While set, no key is acquired.
     pub split: Option<ChecksumSplit>,
-    /// The checksum that an operator last accepted to resolve a split.
+    /// The checksum that an operator last declared correct, to resolve a disagreement.
     pub accepted: Option<AcceptedChecksum>,
 }
 
 impl ChecksumsRecord {
-    /// Returns whether the split or the acceptance refers to `index`, whose checksum must then be kept.
+    /// Returns whether `split` or `accepted` refers to `index`, whose checksum must then be kept.
     pub fn names(&self, index: u64) -> bool {
         self.split.as_ref().is_some_and(|split| split.index == index)
             || self.accepted.is_some_and(|accepted| accepted.index == index)
@@ -116,10 +116,10 @@ pub struct RestoredRecord {
     pub terminated_keep_ms: u64,
     /// The capacity of the ring buffer `key_events`.
     pub key_events_kept: u32,
-    /// How long acquisitions are refused after the cluster is formed. At least the old cluster's ceiling, so
-    /// that all of its backends have ended.
+    /// How long acquisitions are refused after the cluster is formed. At least the old cluster's longest ttl,
+    /// so that all of its backends have ended.
     pub quarantine_ms: u64,
-    /// The cluster time at which the quarantine ends. Set when the cluster is formed.
+    /// The cluster time from which keys can be acquired again. Set when the cluster is formed.
     pub acquisitions_from_ms: Option<u64>,
     /// The ceiling on ttls, as in [`ClusterRecord::ceiling_ms`].
     pub max_ttl_ms: Option<u64>,

@@ -3,14 +3,15 @@
 //! A cluster that serves has all of these features. The state machine compares the level in force with these constants only to
 //! apply the entries of an old log as they were first applied. The comparisons never change, and recorded logs pin their results.
 
-/// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
+/// From this level on, a lock stores the id of the request that acquired it, and a full table of idempotency
+/// records refuses nothing.
 pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
 /// From this level on, a key may have its own ttl, up to the cluster's ceiling.
 pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 /// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
 /// revocation of connection tokens never expires.
 pub const FORMAT_LEVEL_TENANTS: u32 = 2;
-/// From this level on there are templates, kept keys, key URLs, and access tokens restricted to templates.
+/// From this level on there are templates, access tokens limited to them, always-running keys and key URLs.
 pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
 /// From this level on, proposals have the layout in which commands can gain fields.
 pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
@@ -28,24 +29,24 @@ pub const FORMAT_LEVEL_ALARMS: u32 = 3;
 pub const FORMAT_LEVEL_SITES: u32 = 3;
 /// From this level on, there are join tokens and machines.
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
-/// From this level on, a drone's keys of one ttl can be renewed as a round.
+/// From this level on, one write can renew all of a drone's keys that have the same ttl.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
-/// From this level on, a key waits, or records a possible loss, if its home drone has not uploaded its files
-/// after a store's take-over.
+/// From this level on, after another cluster takes over a file store, a key waits for the drone that last
+/// wrote its files to upload them, or records a possible loss.
 pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
-/// From this level on, an alarm survives the run that set it, and is reinstated if the files of the run that
-/// cleared it are lost.
+/// From this level on, a key's alarm outlives the backend that set it, and is reinstated if the files of the
+/// backend that cleared it are lost.
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
-/// From this level on, a trial waits for its key's final save, and restores it if the version never gets
-/// ready.
+/// From this level on, trying a new template version on a key first waits for the final save of its files,
+/// and restores that save if the version never gets ready.
 pub const FORMAT_LEVEL_UNDO: u32 = 4;
 /// From this level on, a start's options are stored as separate fields, not in its executable's JSON.
 pub const FORMAT_LEVEL_TYPED_OPTIONS: u32 = 4;
 /// From this level on, saves have format 2, and a key's files can have `exclude` and `"save": "always"`.
 pub const FORMAT_LEVEL_PAGED_SAVES: u32 = 4;
-/// From this level on, the state records the voters and their directories, for the built-in store.
+/// From this level on, the state records the voters and their directories, to replicate saved files to them.
 pub const FORMAT_LEVEL_COPIES: u32 = 4;
 /// From this level on, saves can have names, starts can wait for a restore, and a key's files can be forked.
 pub const FORMAT_LEVEL_CHECKPOINTS: u32 = 4;
@@ -55,11 +56,11 @@ pub const FORMAT_LEVEL_KEY_SETTINGS: u32 = 4;
 pub const FORMAT_LEVEL_RETIRED_ISSUERS: u32 = 4;
 /// From this level on, the longest ttl of a running cluster can be raised.
 pub const FORMAT_LEVEL_RAISED_CEILING: u32 = 4;
-/// From this level on, a client's locks can be renewed as a round.
+/// From this level on, one write can renew all of a client's locks that have the same ttl.
 pub const FORMAT_LEVEL_LOCK_ROUNDS: u32 = 5;
 /// From this level on, the state has the age and the result of backups.
 pub const FORMAT_LEVEL_BACKUP_STATUS: u32 = 5;
-/// From this level on, a key can move to another store while its home has unsaved changes.
+/// From this level on, a key's files can move to another store while a drone has unsaved changes to them.
 pub const FORMAT_LEVEL_UNSAVED_MOVES: u32 = 5;
 /// From this level on, templates can have `egress`, and the state has the addresses of machines and proxies.
 pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
@@ -73,21 +74,20 @@ pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
 pub const FORMAT_LEVEL_TLS: u32 = 5;
 /// From this level on, a template can have code.
 pub const FORMAT_LEVEL_CODE: u32 = 5;
-/// From this level on, a key waits for its final save before any change of version, not only before a trial.
+/// From this level on, a key's files are saved before any change of template version, not only a trial run.
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
-/// From this level on, a lock can be marked as managed, and can be stopped.
+/// From this level on, a lock can be stopped, and marked as one that its program releases by itself.
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
-/// From this level on, a kept key can be reserved while its starts are paused, or while it has no files.
+/// From this level on, a restore of files may lock an always-running key that is paused or has no files.
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
-/// From this level on, a cluster records its outages, and stops when a restore has superseded it.
+/// From this level on, a cluster records its outages, and stops when a restored copy has replaced it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
 /// From this level on, each key with files tracks its template version, and version changes can be undone.
 pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
-/// From this level on, host names' DNS is monitored, and certificate orders are retried and limited by
-/// failures.
+/// From this level on, host names' DNS is monitored, and failed certificate orders are retried within limits.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 
-/// Returns the format level needed to restore a backup of `level` with a ceiling above its default ttl.
+/// Returns the format level needed to restore a backup of `level` that allows ttls above its default.
 pub fn with_ceiling(level: u32) -> u32 {
     level.max(FORMAT_LEVEL_OWN_LEASES)
 }

@@ -48,7 +48,7 @@ pub fn template_version(template: &str, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
 
-/// Builds a row key of `files_collections`. `key` is a [`pair`].
+/// Builds a row key of `files_collections`, the schedule for garbage-collecting saves. `key` is a [`pair`].
 pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
 }
@@ -161,7 +161,7 @@ pub fn split_action_id(id: &str) -> Option<(u64, u32)> {
     Some((index.parse().ok()?, sub.parse().ok()?))
 }
 
-/// Extracts the log index and sub-number from a row key of `actions`. No earlier entry writes that row.
+/// Extracts from a row key of `actions` the index of the entry that created it, and its number in that entry.
 pub fn split_action(key: &[u8]) -> Option<(u64, u32)> {
     let (_, rest) = key.split_first_chunk::<4>()?;
     let (index, sub) = rest.split_first_chunk::<8>()?;

@@ -1,5 +1,4 @@
-//! Decides whether a cluster or its restored copy keeps serving. The loser is *superseded*, and neither
-//! grants nor renews keys.
+//! Decides whether a cluster or its restored copy keeps serving. The loser grants and renews no keys.
 //!
 //! A *successor* is a cluster restored from this one. Only the old cluster decides, once and in its log, so
 //! exactly one keeps serving whatever the clocks say. The successor wins if the old cluster had no leader
@@ -29,7 +28,7 @@ pub struct RestoreOrigin {
     pub cluster_id: String,
     /// The id of the cluster that the backup was made of.
     pub from_cluster_id: String,
-    /// The index at which its log begins: normally the wall clock of the restore, in microseconds.
+    /// The index at which the restored log begins: normally the wall clock of the restore, in microseconds.
     pub index: u64,
     /// The time since the restore, by the restored cluster's clocks.
     pub ran_ms: u64,
@@ -42,8 +41,8 @@ impl RestoreOrigin {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
 
-    /// Returns whether this is a successor of `cluster_id`, whose origin is `own`. A later restore of the
-    /// same ancestor counts too, since a cluster can be lost before its first backup.
+    /// Returns whether this cluster was restored from `cluster_id`, whose own origin is `own`. A later
+    /// restore of the same ancestor counts too, since a cluster can be lost before its first backup.
     pub fn succeeds(&self, cluster_id: &str, own: Option<&Self>) -> bool {
         self.from_cluster_id == cluster_id
             || own.is_some_and(|own| own.from_cluster_id == self.from_cluster_id && own.index < self.index)
@@ -118,7 +117,7 @@ impl Outage {
 
     /// Returns whether `restore` was made during this outage. `now_ms` and `wall_ms` are the leader's clocks.
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
-        // Unlike the index, this estimate does not depend on the restoring machine's wall clock.
+        // Estimate when the restore was made from its age, which needs no wall clock of the other machine.
         let made_by_ms = wall_ms.saturating_sub(restore.ran_ms);
         // The leader's wall clock may have been set back since the outage.
         let ended_by_ms = wall_ms.saturating_sub(now_ms.saturating_sub(self.ended_at_ms));
@@ -127,12 +126,12 @@ impl Outage {
     }
 }
 
-/// `meta/successors`: the cluster's outages and its verdicts on restores. A restore clears it.
+/// `meta/successors`: the cluster's outages, and its verdicts on restored copies of it. A restore clears it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SuccessorsRecord {
     /// Oldest first; at most [`OUTAGES_KEPT`].
     pub outages: Vec<Outage>,
-    /// Ids of the successors that were judged, oldest first; at most [`SUCCESSORS_KEPT`].
+    /// Ids of the restored copies that were decided about, oldest first; at most [`SUCCESSORS_KEPT`].
     pub judged: Vec<String>,
     /// The id of the cluster that has replaced this one. While it is set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
@@ -150,9 +149,8 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Marks this cluster as superseded if `successor` was restored during an outage. Each successor is
-    /// judged once, so that it cannot stop the cluster after a later outage or after an operator has resumed
-    /// it.
+    /// Marks this cluster as replaced if `successor` was restored from it during an outage. Each is judged
+    /// once, so that it cannot stop the cluster after a later outage or after an operator has resumed it.
     pub fn judge(&mut self, successor: &RestoreOrigin, now_ms: u64, wall_ms: u64) {
         if self.judged.contains(&successor.cluster_id) {
             return;
@@ -163,7 +161,7 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Returns the successors that must yield. Empty if this cluster is superseded, so that one survives.
+    /// Returns the restored copies that must stop. Empty if this cluster was replaced, so that one survives.
     pub fn outlasted(&self) -> &[String] {
         if self.superseded_by.is_none() { &self.judged } else { &[] }
     }

@@ -39,7 +39,7 @@ pub struct Txn<'a> {
     writes: Writes,
     /// Writes since [`Txn::begin_entry`], for the checksum.
     entry_writes: Writes,
-    /// The cached head. Its `progress` is written on commit; its other records are written when they change.
+    /// The cached cluster-wide records. `progress` is written on commit, and the others when they change.
     head: Option<Head>,
     tells_renewals: bool,
     /// A reusable lookup key, so that reads do not allocate one.
@@ -76,7 +76,7 @@ impl<'a> Txn<'a> {
         self.entry_writes.insert((table, key), None);
     }
 
-    /// Begins a transaction with the `head` of the previous one, whose writes `base` must already contain.
+    /// Begins a transaction with the previous one's cached records. `base` must already contain its writes.
     pub fn after(base: &'a dyn ReadState, head: Option<Head>) -> Self {
         Self { head, ..Self::new(base) }
     }
@@ -91,12 +91,12 @@ impl<'a> Txn<'a> {
         self.tells_renewals
     }
 
-    /// Returns a copy of the cached head, for [`Self::after`].
+    /// Returns a copy of the cached cluster-wide records, for [`Self::after`].
     pub fn head(&self) -> Option<Head> {
         self.head.clone()
     }
 
-    /// Takes the head for one entry, reading it if needed. The entry gives it back with [`Self::put_head`].
+    /// Takes the cluster-wide records for one entry, reading them if needed. [`Self::put_head`] returns them.
     pub fn take_head(&mut self) -> Result<Head, StateError> {
         if let Some(head) = self.head.take() {
             return Ok(head);

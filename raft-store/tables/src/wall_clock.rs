@@ -60,7 +60,7 @@ impl<R: ReadState> View<R> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // A cluster formed at this level began at offset 0, and would have recorded any change.
+        // A cluster formed at a format level with offsets began at 0, and would have recorded any change.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
