@@ -32,7 +32,7 @@ where
     }
     if found == MARK {
         let added = A::decode(decoder)?;
-        // Reject encoded defaults: they would pass the level check here, but fail on older programs.
+        // Reject encoded defaults: they would pass the format level check, but fail on older programs.
         if added != A::default() {
             return Ok((added, bool::decode(decoder)?));
         }

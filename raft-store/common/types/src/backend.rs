@@ -92,10 +92,10 @@ pub enum TerminationReason {
 
 pub const MESSAGE_BYTES_MAX: usize = 512;
 
-/// Trims a text from a drone or its engine for storage: one line of at most [`MESSAGE_BYTES_MAX`] bytes.
+/// Trims a text from a drone or from Docker for storage: one line of at most [`MESSAGE_BYTES_MAX`] bytes.
 pub fn message(text: &str) -> String {
     const MORE: &str = "…";
-    // One extra character shows that the text is too long, so memory stays bounded whatever its length.
+    // Take only one character beyond the limit, which shows that the text is too long and bounds memory.
     let start = text.trim().chars().take(MESSAGE_BYTES_MAX + 1);
     let mut message: String = start.map(|c| if c.is_control() { ' ' } else { c }).collect();
     if message.len() > MESSAGE_BYTES_MAX {
@@ -110,8 +110,8 @@ pub const FILES_NOT_PREPARED: &str = "cannot prepare the key's files";
 /// The prefix of the [`message`] of a start whose template's code could not be fetched.
 pub const CODE_NOT_PREPARED: &str = "cannot fetch the code of the template";
 
-/// Redacts a [`message`] for callers without an access token. Drops paths, details of the store, and
-/// everything from the first URL on, which is usually that server's response.
+/// Redacts a [`message`] for callers without an access token. Drops paths, details of the file store, and
+/// everything from the first URL on, which is usually the response of the server at that URL.
 pub fn public_message(message: &str) -> String {
     const HIDDEN: &str = "…";
     if let Some(what) = [FILES_NOT_PREPARED, CODE_NOT_PREPARED].into_iter().find(|it| message.contains(it)) {
@@ -233,7 +233,7 @@ pub struct ListedBackend {
 }
 
 /// The digest of a set of backends: the sum of the XXH3-64 hashes of their ids, modulo 2^64. It lets a drone
-/// and the state compare their backends without a list. Mutual exclusion does not depend on it.
+/// and the controllers compare their backends without a list. Mutual exclusion does not depend on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct BackendsDigest(u64);
 

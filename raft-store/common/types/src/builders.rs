@@ -1,4 +1,4 @@
-/// Defines a `with_…` builder method per line, which sets the field named by its parameter to the expression.
+/// Defines one `with_…` builder method per input line. Each sets the field that its parameter is named after.
 #[macro_export]
 macro_rules! builders {
     ($($method:ident($field:ident: $parameter:ty) = $value:expr;)*) => {$(

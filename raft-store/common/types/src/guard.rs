@@ -1,5 +1,5 @@
-//! The messages between a drone and a guard that the drone's agent also uses, here so that the IO-free agent
-//! need not depend on `holdfast-guard`. That crate describes the protocol and how to change it.
+//! The messages between a drone and a backend's guard process. They live here so that the drone's IO-free
+//! agent need not depend on `holdfast-guard`, which describes the protocol and how to change it.
 
 use serde::{Deserialize, Deserializer, Serialize};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub struct OutcomeHead {
     pub version: u32,
 }
 
-/// The desired state, sent to a guard after its first line. The latest wins, but cannot cancel a termination.
+/// The desired state that a drone sends to a guard. The latest update wins, but cannot cancel a termination.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
     /// When to send SIGTERM to the backend, in milliseconds of `CLOCK_BOOTTIME`.
@@ -27,11 +27,11 @@ pub struct Update {
     /// The lease's ttl, which caps how far ahead a deadline can be. Only the first update sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiry_ms: Option<u64>,
-    /// The time allowed for a kill, set only by the first update. The kernel kills a guard that has not begun
-    /// after half of it.
+    /// The time allowed for killing the backend, set only by the first update. The kernel kills a guard that
+    /// has not begun that kill after half of this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kill_ms: Option<u64>,
-    /// The backend has become ready. The guard passes this on to later drones.
+    /// The backend has become ready. The guard passes this on to a restarted drone.
     #[serde(default)]
     pub ready: bool,
     /// Asks the guard to respond with [`Report::Holds`].
@@ -91,7 +91,7 @@ pub enum Report {
         late: bool,
         problem: String,
     },
-    /// The acknowledgement of an update. It is not replayed to later drones.
+    /// Acknowledges an [`Update`]. It is not replayed to a restarted drone.
     Holds {
         /// The hard deadline in force, in milliseconds of `CLOCK_BOOTTIME`.
         hard_boot_ms: i64,
@@ -100,14 +100,13 @@ pub enum Report {
     Ready,
     /// The guard began a graceful termination by itself, at the soft deadline.
     SoftDeadline,
-    /// The guard sent SIGTERM at a drone's request. Sent only to later drones, which would otherwise mistake
-    /// an exit with 0 for a voluntary one.
+    /// The guard sent SIGTERM at a drone's request. Sent only to a restarted drone, which would otherwise
+    /// mistake an exit with 0 for a voluntary one.
     EndAsked,
     /// The guard is killing all of the backend's processes.
     Killing,
     /// The main process failed after the OOM killer killed one of the backend's processes. Precedes `Exited`.
     OutOfMemory {
-        /// The backend's memory limit.
         limit_bytes: u64,
     },
     /// The main process has ended.

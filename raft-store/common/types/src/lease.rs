@@ -11,9 +11,9 @@ pub use crate::quantity::parse_duration_ms;
 
 /// The tolerated error in a clock's rate (ρ).
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
-/// The time allowed for a kill. For a ttl below 40 s, a twentieth of the ttl is allowed instead.
+/// The time allowed for killing a backend. For a ttl below 40 s, a twentieth of the ttl is allowed instead.
 pub const KILL_MS_MAX: u64 = 2_000;
-/// The minimum time that a ttl's timeline leaves for a kill, for ttls from [`BACKEND_TTL_MS_MIN`] on.
+/// The minimum time left for killing a backend before its key expires, from [`BACKEND_TTL_MS_MIN`] upwards.
 const KILL_MS_MIN: u64 = 1_000;
 /// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any failover (invariant 11).
 pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
@@ -54,9 +54,8 @@ impl LeaseConfig {
     pub const OMITTED: Self =
         Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 
-    /// Returns the timeline for a key's own ttl: renew, soft and hard at 1/6, 4/6 and 5/6 of it. Below 13 s
-    /// the hard deadline is earlier, to leave time for the kill. Keys store only the ttl, so this rule is
-    /// fixed.
+    /// Returns the timeline for a key's own ttl: renewal at 1/6 of it, SIGTERM at 4/6, and SIGKILL at 5/6, or
+    /// earlier below 13 s to leave time for the kill. Keys store only the ttl, so this rule must not change.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let (ttl_ms, rho) = (ttl_ms.min(EXPIRY_MS_MAX), CLOCK_RATE_TOLERANCE_PERCENT);
         let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);

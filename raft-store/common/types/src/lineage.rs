@@ -1,12 +1,12 @@
 //! Decides which states and saves belong to the same history of restores. No IO.
 //!
-//! A restore starts a branch. Its indexes, tokens and epochs exceed its parent's, even if the parent keeps
-//! running and writes later. They therefore give an order only within one *history*: a cluster, and each of
-//! its ancestors up to the state that was restored.
+//! Restoring a backup starts a branch. Its log indexes, fencing tokens and store epochs exceed those of its
+//! parent cluster, even if the parent keeps running and writes later. They therefore give an order only
+//! within one *history*: a cluster, and each of its ancestors up to the state that was restored.
 //!
 //! A state names only its parent. Two states count as diverged, and the operator is asked, unless the known
-//! states or a backup's claims link them. `tests/model/src/copies/lineage.rs` shows that each rule is needed,
-//! except for [`link_by_claims`], since the model has no clock.
+//! states or a backup's [`StoreClaim`]s link them. `tests/model/src/copies/lineage.rs` shows that each rule
+//! is needed, except for [`link_by_claims`], since the model has no clock.
 
 use crate::files::SaveId;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ pub fn branches(states: &[KnownState]) -> Vec<usize> {
     (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
 }
 
-/// Returns the branch for a machine whose last state was `own`: its cluster's, or its only continuation.
+/// Returns the index of the newest state in `own`'s cluster, or else of the only branch that continues `own`.
 pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     let mut found = branches(states);
     if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
@@ -61,8 +61,8 @@ pub type StoreClaim = (String, u64);
 /// Links each state whose parent is unknown to its nearest ancestor in `claims`. `as_of_ms` has the
 /// wall-clock time of each state.
 ///
-/// Claims do not record where a branch began, but its indexes start at the wall clock in microseconds. An
-/// ancestor's state from after that time has diverged, and is not linked.
+/// Claims do not record where a restored cluster branched off, but its log indexes start at the wall clock in
+/// microseconds. An ancestor's state from after that time has diverged, and is not linked.
 pub fn link_by_claims(states: &[KnownState], as_of_ms: &[u64], claims: &[StoreClaim]) -> Vec<KnownState> {
     let state_of = |id: &str| states.iter().zip(as_of_ms).find(|(state, _)| state.at.cluster_id == id);
     let ancestor = |state: &KnownState| {
@@ -85,17 +85,17 @@ fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
 /// The evidence for deciding which of a backup's saves may fill a restored cluster's built-in store.
 #[derive(Debug, Clone, Copy)]
 pub struct FilesSources<'a> {
-    /// The claims in the controllers' replicas. Empty if no replica survives.
+    /// The store's owners, according to the controllers' replicas. Empty if no replica survives.
     pub copies: &'a [StoreClaim],
     pub backup: &'a [StoreClaim],
     pub restored_from: Option<&'a StatePosition>,
-    /// The controllers' states in the backup. They matter only if no replica survives.
+    /// The controllers' states in the backup. They matter only if no replica of the built-in store survives.
     pub states: &'a [KnownState],
 }
 
 impl<'a> FilesSources<'a> {
-    /// Returns the backup's claims that are in the history of the replicas or of the restored state. Any
-    /// further claims come from another branch that has written to the backup.
+    /// Returns the backup's list of store owners, as far as it is in the history of the replicas or of the
+    /// restored state. Any further owners are from another branch that has written to the backup.
     pub fn shared_claims(&self) -> &'a [StoreClaim] {
         let backup = self.backup;
         let last = backup.iter().rposition(|(id, _)| self.belongs(id));
@@ -105,7 +105,7 @@ impl<'a> FilesSources<'a> {
     fn belongs(&self, cluster_id: &str) -> bool {
         let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
         if is_restored || !self.copies.is_empty() {
-            // Surviving replicas decide: they may have continued past a state from before a fork.
+            // Surviving replicas of the store decide, since they may be newer than the restored state.
             return is_restored || has_claim(self.copies, cluster_id);
         }
         let Some(from) = self.restored_from else { return true };
@@ -114,17 +114,17 @@ impl<'a> FilesSources<'a> {
         is_root || state.is_some_and(|state| includes(self.states, &state.at, from))
     }
 
-    /// Returns true if the backup's `save` is in the history of the claims `taken` from the backup. `head` is
-    /// the key's save in the backup's last run.
+    /// Returns true if the backup's `save` belongs to the history of the store owners `taken` from the
+    /// backup. `head` is the key's latest save in the backup's last run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // Reject saves above the owner's head, which another branch left there.
+        // Reject saves newer than the last backup run's: another restored cluster left them in the backup.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }
 
-    /// Returns true if the replicas may have saves outside the history of the `taken` claims. A take-over
-    /// still compares saves by id, so the operator must be shown them.
+    /// Returns true if the replicas may have saves outside the history of the store owners `taken`. The
+    /// restored cluster still picks saves by id, so the operator must be shown them.
     pub fn may_mix(&self, taken: &[StoreClaim]) -> bool {
         let (Some((owner, _)), Some((source, _))) = (self.copies.last(), taken.last()) else { return false };
         let has_other_state = self.restored_from.is_some_and(|from| from.cluster_id != *owner);

@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use utoipa::openapi::{ArrayBuilder, OneOfBuilder, RefOr, Schema};
 
-/// Maximum number of its machine's addresses that a program reports.
+/// Maximum number of IP addresses that a drone, proxy or controller reports for its machine.
 pub const MACHINE_ADDRESSES_MAX: usize = 64;
 const RULES_MAX: usize = 64;
 const RULE_BYTES_MAX: usize = 300;

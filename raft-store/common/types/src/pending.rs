@@ -41,7 +41,7 @@ impl<T> PendingRequests<T> {
         self.by_id.extract_if(.., |_, request| matches(request)).collect()
     }
 
-    /// Drops every request. Their ids stay used.
+    /// Drops every request. Their ids are not reused.
     pub fn clear(&mut self) {
         self.by_id.clear();
     }

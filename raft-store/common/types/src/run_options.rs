@@ -71,13 +71,13 @@ pub struct RunOptions {
     /// The backend's allowed destinations. If set, only drones that isolate their backends get the start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
-    /// Makes HTTP probes look like visitors' requests. The default check then fails on 400, 421 and 500+.
+    /// Makes HTTP probes look like visitors' requests. Statuses 400, 421 and 500+ then mean not ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub probe_as_visitor: bool,
     /// The origins (`SCHEME://HOST`) at which visitors reach the backend, for use in its probes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub visitor_origins: Vec<String>,
-    /// If set, the drone archives the backend's output under this origin.
+    /// If set, the drone archives the backend's output, labelled with this cluster and template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
     /// The template's code. If set, only drones whose condition has `mounts_code` get the start.
@@ -85,7 +85,7 @@ pub struct RunOptions {
     pub code: Option<Box<Code>>,
 }
 
-/// A backend's origin, which with its key decides who may read its output after its record is deleted.
+/// Where a backend came from. With its key, this decides who may read its output after its record is deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Provenance {
     /// The id of the cluster that started the backend.

@@ -3,8 +3,7 @@
 use encoding_rs::{Encoding, UTF_8};
 use std::io::{self, ErrorKind, Read};
 
-/// Reads a text file of at most `bytes_max` bytes, without its byte-order mark. Errors never quote the file, which may
-/// hold a secret.
+/// Reads at most `bytes_max` bytes of text, without its BOM. Errors never quote it, since it may be secret.
 pub fn read_text(file: impl Read, bytes_max: u64) -> io::Result<String> {
     let (text, encoding, is_malformed) = decode(file, bytes_max)?;
     let line_of = |wrong: char| 1 + text.chars().take_while(|c| *c != wrong).filter(|c| *c == '\n').count();

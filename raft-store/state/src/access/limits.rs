@@ -4,7 +4,7 @@ use holdfast_tables::DAY_MS;
 
 /// Maximum number of access tokens. Each of a cluster's drones, possibly thousands, needs one.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
-/// Maximum number of stored revocations of keys' tokens that administrators have made.
+/// Maximum number of stored revocations of key URLs and connection tokens, by all administrators together.
 pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
 /// Maximum number of stored revocations per access token, which can revoke only tokens that it issued.
 pub const REVOCATIONS_PER_ISSUER_MAX: u64 = 10_000;

@@ -21,7 +21,7 @@ pub impl<R: ReadState> View<R> {
         Ok(false)
     }
 
-    /// Returns the digests of the retired access tokens of every machine that was named `machine`.
+    /// Returns the digests of removed machines' tokens whose key URLs stay valid, for the name `machine`.
     fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
         let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
         Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())

@@ -28,7 +28,7 @@ pub struct KeyRevocation {
     pub index: u64,
     /// When the revocation is swept. This is its time in the index `key_revocation_ends`.
     pub forget_at_ms: u64,
-    /// Controllers of 0.7 close only connections whose token was issued before this index. At most `index`.
+    /// Read only by version 0.7, which closes connections whose token predates this index. At most `index`.
     pub closes_below: u64,
     /// The [`issuer_id`] whose quota the revocation counts against. `None` if an administrator made it.
     pub issuer: Option<String>,
@@ -36,7 +36,7 @@ pub struct KeyRevocation {
     pub deleted_at_index: u64,
 }
 
-/// Returns the id of an access token in the key URLs and tokens that it issues: its digest's first 16 digits.
+/// Returns the id by which key URLs and connection tokens name the access token that issued them.
 pub fn issuer_id(digest: &str) -> &str {
     digest.get(..16).unwrap_or(digest)
 }

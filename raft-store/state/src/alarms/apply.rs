@@ -51,7 +51,7 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
     }
 }
 
-/// Stops keeping a key. Also deletes a rung or unsaved alarm, which would keep restarting the key.
+/// Stops keeping a key running. Also deletes a rung or unsaved alarm, which would restart the key.
 pub(crate) fn unkeep_key(
     cx: &mut Context,
     KeyConfig { namespace, name, .. }: &KeyConfig,

@@ -19,7 +19,7 @@ pub enum AlarmCommand {
         drone_id: i32,
         backend_id: String,
         token: u64,
-        /// Orders the backend's requests. The command is ignored unless this exceeds its last number.
+        /// The number of the backend's request. The command is ignored unless this exceeds the previous one.
         sequence: u64,
         at_ms: Option<u64>,
     },

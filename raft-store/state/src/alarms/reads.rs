@@ -38,7 +38,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Alarms, &row_keys::pair(namespace, name))
     }
 
-    /// Returns a key's ended alarm that is waiting for a save, unless its template was deleted.
+    /// Returns a key's finished alarm whose backend's writes await a save, unless its template was deleted.
     fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
         let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
@@ -80,7 +80,7 @@ pub impl<R: ReadState> View<R> {
         if self.key(namespace, name)?.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
             return Ok(AlarmResults::InUse { token });
         }
-        // Keep waiting for a live home that cannot save: the store may be unreachable for every drone.
+        // Keep waiting for a live home drone that cannot save: the store may be down for every drone.
         let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
             HomeState::Declared => true,
             _ if alarm.on_loss != OnLoss::Resume => false,

@@ -51,7 +51,7 @@ impl AlarmRecord {
         (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
     }
 
-    /// Returns true if the alarm was set while the backend with `token` ran, and is still unread.
+    /// Returns true if the alarm was set while the backend with `token` ran, and no backend has read it.
     pub fn is_unread_by(&self, token: u64) -> bool {
         self.unread_since.is_some_and(|index| index > token)
     }
@@ -82,7 +82,7 @@ impl AlarmRecord {
         self.beside([&self.later[..], &[LaterAlarm { at_ms, is_unread: true }]].concat(), index)
     }
 
-    /// Merges `others` with this alarm, earliest first. An alarm that has rung stays first.
+    /// Queues `others` together with this alarm, earliest first. An alarm that has rung stays first.
     fn beside(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
         if self.rung_index.is_none() && others.iter().any(|other| other.at_ms < self.at_ms) {
             others.push(LaterAlarm { at_ms: self.at_ms, is_unread: self.unread_since.is_some() });
@@ -107,7 +107,7 @@ impl AlarmRecord {
     }
 }
 
-/// `unsaved_alarms/{namespace}\0{name}`: an ended alarm, until its backend's writes up to then are saved.
+/// `unsaved_alarms/{namespace}\0{name}`: a finished alarm, remembered until its backend's writes are saved.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnsavedAlarm {
     /// This field and the next three are copied from the ended [`AlarmRecord`].
@@ -124,12 +124,11 @@ pub struct UnsavedAlarm {
     pub since_ms: u64,
 }
 
-/// `meta/alarm_counts`.
+/// `meta/alarm_counts`: the cluster's alarm totals, and when the next alarm is due.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AlarmCounts {
     /// The number of rows in `alarms`, including alarms of deleted templates that await deletion.
     pub alarms: u64,
-    /// The number of alarms that have rung.
     pub rung: u64,
     /// The earliest time at which an alarm may need ringing or deleting. `None` means never.
     pub next_at_ms: Option<u64>,

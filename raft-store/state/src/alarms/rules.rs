@@ -1,4 +1,4 @@
-//! Sets, rings and ends alarms. An alarm turns its key into a kept key at a wall-clock time.
+//! Sets, rings and ends alarms. From a wall-clock time on, an alarm makes the leader keep its key running.
 //!
 //! ```text
 //!   set ──▶ waiting ──Ring──▶ rung: the key is kept ──▶ moved, deleted, or done
@@ -28,7 +28,7 @@ use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Maximum number of cursors that one entry reads. Only deleted templates add more, and entries remove those.
+/// Maximum number of per-template alarm cursors that one entry reads, with room for deleted templates'.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 pub(super) fn wake_key(
@@ -94,7 +94,7 @@ pub(super) fn change_alarm(
     {
         let is_due = old.rung_index.is_some();
         if old.is_unread_by(backend.token) {
-            // Restart the idle timer, as a change that ends a rung alarm does.
+            // Restart the backend's idle timer, because the rung alarm no longer keeps it awake.
             if is_due
                 && !old.is_passed_over
                 && let Some(activity) = backend.activity.as_mut()
@@ -229,7 +229,7 @@ pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
-/// Returns true if a rung alarm keeps `backend` from idling out. A passed-over alarm needs a new backend.
+/// Returns true if a rung alarm keeps `backend` from idling out, unless it tried to change the alarm unread.
 pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
     Ok(alarm.is_some_and(|alarm| {
@@ -246,7 +246,7 @@ pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<()
     if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
         return Ok(());
     }
-    // A job may have moved its alarm before doing its work, so that alarm also waits for the exit's save.
+    // The backend may have moved its alarm before doing the work, so the old alarm also awaits a save.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(namespace, name)?
         && alarm.rung_index.is_some_and(|index| index < ended.token)

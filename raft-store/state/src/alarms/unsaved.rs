@@ -7,7 +7,7 @@
 //!
 //! An unsaved alarm starts no backend, so a slow save repeats no work. Each change of the key's files record
 //! re-evaluates the alarm. The leader proposes [`crate::alarms::AlarmCommand::Settle`] for two events that
-//! the log does not show: the home falls silent, or a running backend begins a save after the alarm ended.
+//! the log lacks: the home drone falls silent, or a running backend begins a save after the alarm ended.
 
 use super::reads::{AlarmReads, AlarmResults};
 use super::records::{AlarmRecord, UnsavedAlarm};
@@ -30,7 +30,7 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         return Ok(false);
     };
     let key = &backend.key;
-    // Merge with an earlier unsaved alarm, which waits for the same working copy or would be settled.
+    // Merge with the key's earlier unsaved alarm, if any, which must be waiting for the same working copy.
     let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
     let unsaved = UnsavedAlarm {
         template: from.name.clone(),
@@ -44,7 +44,7 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         since_ms: cx.now_ms,
     };
     put_unsaved_alarm(cx, &key.namespace, &key.name, Some(&unsaved))?;
-    // Settle at once, because the final save may have been committed before the exit was reported.
+    // Check for the save at once, because it may have been committed before the exit was reported.
     Ok(!settle_unsaved_alarm(cx, &key.namespace, &key.name, None)?)
 }
 

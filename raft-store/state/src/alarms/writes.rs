@@ -31,7 +31,7 @@ pub(super) fn has_lasting_alarms(cx: &Context) -> bool {
     cx.format_level >= FORMAT_LEVEL_LASTING_ALARMS
 }
 
-/// Writes or deletes an alarm, with its index and counts. Drops the old alarm's `Keep` unless `new` has rung.
+/// Writes or deletes an alarm, with its index and counts. It stops keeping the key unless `new` has rung.
 pub(crate) fn replace_alarm(
     cx: &mut Context,
     namespace: &str,
@@ -98,7 +98,7 @@ fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<()
     Ok(())
 }
 
-/// Moves the template's cursor back to `entry` if needed, so that the next `Ring` finds the entry.
+/// Moves the template's scan cursor in `alarm_times` back to `entry` if needed, so that `Ring` finds it.
 fn lower_cursor(cx: &mut Context, entry: Vec<u8>, counts: &mut AlarmCounts) -> Result<(), StateError> {
     let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&entry)?;
     counts.next_at_ms = Some(counts.next_at_ms.unwrap_or(u64::MAX).min(at_ms));

@@ -17,12 +17,12 @@ pub struct ActionRecord {
 pub enum PendingAction {
     Spawn {
         target: SpawnTarget,
-        /// The drone's clock at its last heartbeat before the acquisition. A Plane drone counts its deadlines
-        /// from this value. A Holdfast drone gets the same instant on its current incarnation's clock.
+        /// The drone's clock at its last heartbeat before the key was acquired. A Plane drone counts its
+        /// deadlines from this value. A Holdfast drone gets the same instant on its current process's clock.
         local_time_ms: i64,
-        /// The cluster time of that heartbeat. The spawn expires `soft_terminate_ms` later.
+        /// The cluster time of the heartbeat in `local_time_ms`. The spawn expires `soft_terminate_ms` later.
         heartbeat_at_ms: u64,
-        /// Lease durations at the acquisition.
+        /// The lease durations when the key was acquired.
         lease: LeaseConfig,
         token: u64,
         launch: Launch,
@@ -33,7 +33,6 @@ pub enum PendingAction {
     },
 }
 
-/// The recipient to which a spawn may be sent.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum SpawnTarget {
     /// Any session of one incarnation of a Holdfast drone, which never starts a backend twice.

@@ -61,7 +61,7 @@ pub(crate) fn ask_end(
     take_back_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));
-    // Delay a soft termination so that proxies can drain. `backend_ends` repeats the request afterwards.
+    // Delay a soft termination so that proxies can drain. The time index `backend_ends` triggers it later.
     let may_drain =
         asked.is_none() && kind == TerminationKind::Soft && backend.state().status() == BackendStatus::Ready;
     let mut drains = false;

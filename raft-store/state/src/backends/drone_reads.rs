@@ -29,7 +29,7 @@ pub impl<R: ReadState> View<R> {
         Ok(Some((id, self.known_drone(id)?)))
     }
 
-    /// Returns the record of lost incarnations, if a drone named `name` was declared lost.
+    /// Returns the record that an operator declared the drone `name` lost, if there is one.
     fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
         self.read(Table::LostDrones, &row_keys::pair(cluster, name))
     }
@@ -40,7 +40,6 @@ pub impl<R: ReadState> View<R> {
         rows.into_iter().map(|(key, record)| Ok((key, decode(&record)?))).collect()
     }
 
-    /// Returns up to `limit` drones with ids above `after`.
     fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
         let rows = self.0.scan(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit)?;
         rows.into_iter()
@@ -109,7 +108,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// Returns the [`Demand`] of a key with the default ttl, or `None` until the cluster is formed.
+    /// Returns the [`Demand`] that a key with the default ttl makes on drones. `None` in an unformed cluster.
     fn demand(&self) -> Result<Option<Demand>, StateError> {
         let level = self.format_level()?;
         Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))

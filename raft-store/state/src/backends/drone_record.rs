@@ -34,12 +34,12 @@ pub struct DroneRecord {
     pub drain_deadline_ms: Option<u64>,
     /// This incarnation is shutting down and takes no new backends. The next incarnation clears the flag.
     pub stopping: bool,
-    /// The drone's time in the index `drones_heard`: its registration, a heartbeat less than
-    /// [`crate::backends::HEARD_REINDEX_MS`] before its last, or a sweep that found the drone silent.
+    /// The drone's time in the index `drones_heard`: that of its registration, of a heartbeat within
+    /// [`crate::backends::HEARD_REINDEX_MS`] of its last one, or of a sweep that found the drone silent.
     pub heard_indexed_at_ms: Option<u64>,
     /// The drone's latest session supports keys with their own ttl.
     pub own_leases: bool,
-    /// The digest of the drone's live backends. Needs `own_leases` and a backend list from this incarnation.
+    /// The digest of the drone's live backends. Set once a drone with `own_leases` has listed its backends.
     pub backends_digest: Option<BackendsDigest>,
     /// Read this through [`Self::scheduling`]. `None` below format level 3.
     pub scheduling: Option<SchedulingState>,
@@ -81,7 +81,7 @@ pub struct HeartbeatRecord {
     pub term: u64,
     /// The drone's clock, which never goes backwards within an incarnation.
     pub local_time_ms: i64,
-    /// See [`crate::drones::HeartbeatItem`].
+    /// How much faster the drone's clock runs than its controller's, once measured. For display only.
     pub clock_error_ppm: Option<i32>,
 }
 
@@ -90,7 +90,7 @@ pub struct HeartbeatRecord {
 pub struct LostDroneRecord {
     /// Incarnations that may never register again, oldest first ([`crate::drones::LOST_INCARNATIONS_MAX`]).
     pub incarnations: Vec<String>,
-    /// Plane drones may not use the name: without an incarnation, they could be the lost drone.
+    /// Plane drones may not use this name: they have no incarnation id, so any could be the lost drone.
     pub refuses_plane: bool,
     /// When the latest incarnation was declared lost.
     pub at_ms: u64,

@@ -17,7 +17,7 @@ pub struct DueAction {
     pub action_id: String,
     /// The log index of the entry that queued the action.
     pub index: u64,
-    /// The action's number within that entry.
+    /// The action's number within the log entry that queued it.
     pub sub: u32,
     pub record: ActionRecord,
     pub backend: BackendRecord,
@@ -42,8 +42,8 @@ pub impl<R: ReadState> View<R> {
         let Some(drone) = self.drone(drone_id)?.filter(|drone| drone.session.id == session) else {
             return Ok(due);
         };
-        // Deadlines use the incarnation's clock, so a spawn needs a heartbeat first. Other actions wait too,
-        // so that no action becomes due behind the position up to which the session has sent.
+        // Deadlines use the drone process's clock, so a spawn needs a heartbeat first. Other actions wait
+        // too, since the session sends actions in order and would never go back to a skipped one.
         let may_act = drone.session.is_listed && (drone.is_plane() || drone.heartbeat.is_some());
         if limit == 0 || !may_act {
             return Ok(due);
@@ -80,7 +80,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns false for an idle termination, unless the drone's current incarnation reported the idleness.
+/// Returns true if the terminate order may be sent. One for idleness goes only to the process that saw it.
 fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
     !backend.ends_as_idle
         || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
@@ -89,8 +89,7 @@ fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
 /// Returns the start of a spawn's lease on the drone's clock, or `None` if `action` is no spawn for it.
 ///
 /// For a Holdfast drone, the time of the acquisition's heartbeat is calculated back from its latest
-/// heartbeat. A heartbeat is recorded after the clock is read, so the result is never too late, in any
-/// incarnation.
+/// heartbeat. A heartbeat is recorded after the clock is read, so the result is never too late.
 fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
     let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
     match target {

@@ -17,7 +17,7 @@ pub struct Demand {
 }
 
 impl Demand {
-    /// Returns the demand of a key with the default lease durations, `formed`.
+    /// `formed` is the cluster's default lease, which was fixed when the cluster was formed.
     pub fn new(formed: LeaseConfig, format_level: u32) -> Self {
         Self { formed, format_level, own_ttl_ms: None }
     }
@@ -32,13 +32,12 @@ impl Demand {
         self.formed.or_ttl(self.own_ttl_ms)
     }
 
-    /// Returns the heartbeat interval of a Holdfast drone.
     pub fn heartbeat_ms(&self) -> u64 {
         heartbeat_ms(self.formed.renew_ms)
     }
 
-    /// Returns the maximum heartbeat age for any drone, a third of the ttl. The first lease counts from the
-    /// heartbeat, and must have half of its time to the soft deadline left.
+    /// Returns the maximum heartbeat age for any drone, a third of the ttl. A new backend's lease counts from
+    /// the drone's last heartbeat, and must have half of its time to the soft deadline left.
     pub fn any_heartbeat_age_ms_max(&self) -> u64 {
         if self.format_level < FORMAT_LEVEL_OWN_LEASES {
             return self.formed.renew_ms / 2;

@@ -27,7 +27,7 @@ impl BackendRecord {
         )
     }
 
-    /// Returns true if the backend exited or failed a check, unlike an end by operator, limit or lost drone.
+    /// Returns true if the backend exited or failed a check, and no operator, limit or lost drone ended it.
     pub fn ended_unasked(&self) -> bool {
         let is_swept = matches!(self.termination_asked, Some((_, TerminationReason::Swept)));
         match self.state() {
@@ -53,17 +53,17 @@ impl BackendRecord {
         self.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm)
     }
 
-    /// Returns true if the start succeeded: the backend became ready, or finished its job before that.
+    /// Returns true if the start succeeded: the backend became ready, or finished an alarm's work first.
     pub fn has_worked(&self) -> bool {
         self.was_ready() || self.is_finished_job()
     }
 
-    /// Returns true if the backend ended unasked, except by a clean exit after a successful start.
+    /// Returns true if the backend exited or failed a check, except for a clean exit after a good start.
     pub fn has_failed(&self) -> bool {
         self.ended_unasked() && !(self.has_worked() && self.exited_cleanly())
     }
 
-    /// Returns true if the backend ended unasked within [`CRASH_MS`], except as a finished job.
+    /// Returns true if the backend exited or failed within [`CRASH_MS`], unless it finished an alarm's work.
     pub fn was_short_lived(&self) -> bool {
         let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
         self.ended_unasked()
@@ -99,8 +99,8 @@ impl BackendRecord {
 }
 
 impl BackendRecord {
-    /// Returns true if anyone may rely on the backend's writes. A job never becomes ready, so a clean exit or
-    /// a change of the alarm counts too.
+    /// Returns true if anyone may rely on the backend's writes. A backend that only does an alarm's work
+    /// never becomes ready, so a clean exit or a change of the alarm counts too.
     pub(crate) fn may_have_served(&self) -> bool {
         self.was_ready() || self.exited_cleanly() || self.alarm_sequence.is_some()
     }

@@ -47,10 +47,9 @@ extensible!(RunOptions {
     code: FORMAT_LEVEL_CODE,
 });
 
-/// Marks the typed layout. The older layout has its JSON in this position, which is never empty.
+/// The first field of the typed encoding. The older encoding has its JSON there, which is never empty.
 const TYPED_MARK: &str = "";
 
-/// An executable and its options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Launch {
     /// The executable as JSON, so that drones can support forms that controllers do not know.
@@ -84,7 +83,7 @@ impl Launch {
         Self { options, is_typed: true, ..Self::with_fields(executable.to_string(), fields) }
     }
 
-    /// Parses the layout of levels 1 to 3. Keeps the text, which every replica must store unchanged.
+    /// Parses the JSON form of format levels 1 to 3. Keeps the text, which every replica must store as is.
     pub fn from_json(json: String) -> Self {
         let fields = serde_json::from_str(&json).unwrap_or_default();
         Self::with_fields(json, fields)
@@ -100,21 +99,21 @@ impl Launch {
         }
     }
 
-    /// Sets the key's variables. They need the typed layout, which every template with `key_env` has.
+    /// Sets the key's variables. Only the typed encoding stores them, which templates with `key_env` use.
     #[must_use]
     pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
         self.options.key_env = key_env;
         self
     }
 
-    /// Sets the template's code, which only the typed layout stores.
+    /// Sets the template's code, which only the typed encoding stores, not the older JSON string.
     #[must_use]
     pub fn with_code(mut self, code: Code) -> Self {
         self.options.code = Some(Box::new(code));
         self
     }
 
-    /// Copies `egress` from `other`. A change switches to the typed layout, which alone stores the field.
+    /// Copies `egress` from `other`. A change switches from the JSON encoding, which lacks the field.
     #[must_use]
     pub fn with_egress_of(mut self, other: &Self) -> Self {
         self.is_typed |= self.options.egress != other.options.egress;

@@ -6,15 +6,14 @@ use holdfast_tables::{DAY_MS, HOUR_MS};
 pub const TERMINATED_KEEP_MS_DEFAULT: u64 = HOUR_MS;
 /// A backend that ends with an error this soon after being scheduled has failed to start, even if ready.
 pub const START_FAILS_MS: u64 = 10_000;
-/// A backend that ends unasked within this time after it was scheduled counts towards a crash loop.
+/// A backend that exits or fails by itself this soon after it was scheduled counts towards a crash loop.
 pub const CRASH_MS: u64 = 10 * 60 * 1000;
-/// Maximum number of demotions per drone. Beyond it, the namespace with the most loses its oldest.
+/// Maximum number of workloads for which a drone is demoted. The namespace with the most loses its oldest.
 pub const DEMOTIONS_MAX: usize = 32;
-/// The initial delay before a demoted drone gets another start of the workload. Doubles with each probe.
+/// The initial delay before a workload is retried on a drone where it failed. Doubles with each retry.
 pub const PROBE_MS_MIN: u64 = 30_000;
-/// The maximum delay between two probes of a demoted drone.
+/// The maximum delay between two retries of a workload on a drone where it failed.
 pub const PROBE_MS_MAX: u64 = 300_000;
-/// Maximum length of a workload's program name.
 pub const PROGRAM_BYTES_MAX: usize = 128;
 /// A key's back-off after its second consecutive failed start. Each further failure doubles it.
 pub const BACK_OFF_MS_MIN: u64 = 1_000;
@@ -22,8 +21,8 @@ pub const BACK_OFF_MS_MAX: u64 = 60_000;
 /// Maximum number of caller-supplied backend ids and subdomains that stay reserved. Beyond it, the longest
 /// unused is evicted, which is safe because safety rests on fencing tokens.
 pub const SUPPLIED_IDS_MAX: u64 = 10_000_000;
-/// How long a supplied id stays reserved after its backend ends, and a subdomain after its last backend's
-/// record is deleted.
+/// How long a caller-supplied backend id stays reserved after the backend ends, and a subdomain after its
+/// last backend's record is deleted.
 pub const SUPPLIED_ID_KEEP_MS: u64 = 30 * DAY_MS;
 /// How far a drone's time in `drones_heard` may lag, so that most heartbeats need not update that index.
 pub const HEARD_REINDEX_MS: u64 = 10_000;
@@ -35,8 +34,8 @@ pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
 pub const REVOCATION_KEEP_MS: u64 = 2 * CONNECTION_TOKEN_VALID_MS;
 /// Maximum number of users with revoked tokens per backend.
 pub const REVOKED_USERS_MAX: usize = 1000;
-/// The minimum idle timeout after a proxy's keep-alive, which is sent every 7 s, so that two must be missed.
-/// It applies to Plane drones, which see no connections.
+/// The minimum idle timeout after a proxy reports a backend in use, which it does every 7 s, so that two
+/// reports must be missed. It applies to Plane drones, which see no connections.
 pub const KEEP_ALIVE_COVERS_MS: u64 = 15_000;
 /// How long a soft termination is delayed, so that proxies first stop routing key URLs to the backend.
 pub const DRAIN_REQUESTS_MS: u64 = 200;

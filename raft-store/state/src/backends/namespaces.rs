@@ -57,7 +57,7 @@ pub(crate) fn index_backend(
             SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
         }
     };
-    // The oldest backend decides the owner. The backfill goes by id, so it may index older backends later.
+    // The oldest backend's namespace owns the subdomain. The backfill may index an older backend later.
     if backend.token < record.first_token {
         record.is_confined &= record.namespace == *namespace;
         (record.namespace, record.first_token) = (namespace.clone(), backend.token);
@@ -76,7 +76,7 @@ pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecor
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());
     }
-    // Reserve the subdomain even if the backfill has not reached this backend.
+    // Reserve the subdomain even if this backend predates the index and has not been added to it yet.
     if backend.access.subdomain.is_some() {
         index_unless_indexed(cx, id, backend)?;
     }

@@ -7,7 +7,7 @@ use holdfast_types::files::FilesConfig;
 use holdfast_types::{DroneCondition, StartCause};
 use std::fmt;
 
-/// The template or program that a backend runs. A namespace's starts of it should work on the same drones.
+/// The template or program that a backend runs. Placement tracks its failures per namespace and drone.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Workload {
     Template(String),
@@ -47,12 +47,12 @@ pub struct StartRecord {
     pub cut_short_on: Option<i32>,
     /// The drones in `failed_on` where this version never became ready. They are demoted if this start works.
     pub suspects: Vec<i32>,
-    /// How many consecutive backends before this one never became ready, not counting those cut short.
+    /// How many consecutive backends before this one never became ready, except those that were told to end.
     pub never_ready: u32,
     /// How many consecutive earlier backends of this version [were
     /// short-lived](crate::backends::BackendRecord::was_short_lived).
     pub crashes: u32,
-    /// The backend tries a version on a key that was not failing, so a failure counts against the version.
+    /// The backend tries a new template version on a healthy key, so a failure counts against the version.
     pub is_evidence: bool,
     pub files: Option<FilesConfig>,
     pub cause: StartCause,
@@ -76,7 +76,7 @@ pub struct Demotion {
     pub workload: Workload,
     pub since_ms: u64,
     pub probes: u32,
-    /// The earliest time of the drone's next probe.
+    /// The earliest time at which the workload is tried on this drone again.
     pub probe_at_ms: u64,
 }
 
@@ -121,7 +121,7 @@ impl SchedulingState {
         }
     }
 
-    /// Adds a new backend's memory, and schedules the next probe if this start is a probe.
+    /// Adds a new backend's memory. If the drone is demoted for its workload, schedules the next attempt.
     pub(crate) fn add(&mut self, namespace: &str, start: &StartRecord, now_ms: u64) {
         self.declared_bytes = self.declared_bytes.saturating_add(start.memory_bytes);
         let demotion = self.demotions.iter_mut().find(|demotion| demotion.is_for(namespace, &start.workload));

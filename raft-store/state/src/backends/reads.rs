@@ -11,7 +11,7 @@ pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the namespace, name and token of each renewed key, except keys that have since left the round.
+    /// Returns the namespace, name and token of each renewed key, except keys that left the renewal round.
     fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
@@ -24,7 +24,7 @@ pub impl<R: ReadState> View<R> {
             RenewedKey::OfRound { row, own_ttl_ms } => {
                 let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
                 let members = self.members(renewer, *own_ttl_ms)?.into_iter();
-                // Skip members that were renewed by name no earlier. Those renewals are reported too.
+                // Skip keys that were renewed individually at or after this round, which is reported too.
                 let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
                 renewed
                     .filter_map(|PagedLease { id, token, .. }| match renewer {
@@ -51,7 +51,7 @@ pub impl<R: ReadState> View<R> {
     fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
         let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
-        // Filter, because from format level 3 on the table has the last backend of every free key.
+        // Filter, because from format level 3 on `FailedStarts` has the last backend of every free key.
         Ok(last.filter(BackendRecord::failed_to_start))
     }
 
@@ -151,7 +151,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::SuppliedIds, host)
     }
 
-    /// Returns the last backend id that the backfill of `namespace_backends` reached, while it is incomplete.
+    /// Returns the last backend id added to the index `namespace_backends`, while that is still being built.
     fn backfilled_to(&self) -> Result<Option<String>, StateError> {
         self.0.get(Table::Meta, row_keys::BACKFILL)?.map(text).transpose()
     }
@@ -168,7 +168,7 @@ pub impl<R: ReadState> View<R> {
             return Ok(None);
         }
         let first = row_keys::pair(namespace, prefix);
-        // No UTF-8 text contains this byte.
+        // The byte 0xFF never occurs in UTF-8, so `end` sorts after every id with the prefix.
         let end = [&first[..], &[u8::MAX]].concat();
         let start =
             first.max(cursor.map_or_else(Vec::new, |id| row_keys::after(row_keys::pair(namespace, id))));

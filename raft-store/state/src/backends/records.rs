@@ -35,7 +35,7 @@ pub enum Presence {
     Doubtful,
     /// The drone did not list the backend and the spawn is not resent, or the backend ended but a Plane drone
     /// may start it again. The key is not renewed, and connects wait until it is free. If the drone reports
-    /// the backend alive, it is ordered to kill it.
+    /// the backend alive, the drone is ordered to kill it.
     Leaving,
 }
 
@@ -53,7 +53,7 @@ pub struct BackendRecord {
     /// The hardest termination that has been requested.
     pub termination_asked: Option<(TerminationKind, TerminationReason)>,
     /// The termination was requested only because the backend was idle. If the drone has seen a connection
-    /// since, it ignores the order, and its next activity notice cancels the order.
+    /// since, it ignores the order, and its next report of activity cancels the order.
     pub ends_as_idle: bool,
     pub limits: BackendLimits,
     pub access: BackendAccess,
@@ -73,7 +73,7 @@ pub struct BackendRecord {
     pub start: Option<StartRecord>,
     /// The sequence number of the backend's last change to its key's alarm.
     pub alarm_sequence: Option<u64>,
-    /// The time of the alarm that started a backend with files, once the backend has moved or deleted it.
+    /// The time of the alarm that started this backend, once the backend moved or deleted it. Needs `files`.
     pub ended_alarm_ms: Option<u64>,
     /// The save that holds the template's code. It stays pinned until the backend has terminated.
     pub code: Option<SaveId>,
@@ -86,8 +86,8 @@ pub struct BackendDrone {
     pub id: i32,
     pub presence: Presence,
     pub name: String,
-    /// The drone's data id at the acquisition, or `None` for a Plane drone. Only a drone with the same data
-    /// id can report that the backend has ended.
+    /// The id of the drone's data directory when the key was acquired, or `None` for a Plane drone. Only a
+    /// drone with the same data directory can report that the backend has ended.
     pub data_id: Option<String>,
     /// The spawn was sent to a Plane drone more than once, so two processes may have been started. A `terminated` report
     /// does not free the key.
@@ -97,7 +97,6 @@ pub struct BackendDrone {
 /// The time limits that the caller set for a backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendLimits {
-    /// When the backend reaches its lifetime limit.
     pub lifetime_ends_at_ms: Option<u64>,
     /// The backend ends after this time without a connection.
     pub max_idle_seconds: Option<u32>,
@@ -111,8 +110,7 @@ pub struct BackendAccess {
     /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
-    /// Revoked users, oldest first: at most [`crate::backends::REVOKED_USERS_MAX`], plus
-    /// [`Revocation::EVERY_USER`].
+    /// Revoked users, oldest first. [`crate::backends::REVOKED_USERS_MAX`] limits the named ones.
     pub revocations: Vec<Revocation>,
 }
 
@@ -166,8 +164,8 @@ impl BackendRecord {
     }
 
     /// Returns when the backend reaches a time limit or its delayed soft termination. Returns `None` if it
-    /// has neither or is already ending. An idle termination does not count as ending, since it can be
-    /// cancelled.
+    /// has neither or is already ending. An idle termination can be cancelled, so it does not count as
+    /// ending.
     pub fn ends_at_ms(&self) -> Option<u64> {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
@@ -290,14 +288,14 @@ pub struct SubdomainRecord {
     pub forget_at_ms: Option<u64>,
 }
 
-/// A backend's last activity notice from its drone, and its last keep-alive from a proxy.
+/// The drone's last report of a backend's connections (its activity notice), and a proxy's last keep-alive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityRecord {
-    /// The drone incarnation that sent the notice, or empty before the first. Only its notices are ordered.
+    /// The drone process that sent the last activity notice, or empty. `activity_id` counts per process.
     pub incarnation: String,
-    /// The notice's sequence number within the incarnation. A notice that arrives out of order is ignored.
+    /// The activity notice's sequence number. A notice that arrives out of order is ignored.
     pub activity_id: i64,
-    /// When the backend became idle. `None` while it has connections, and before the first notice.
+    /// When the backend became idle. `None` while it has connections, and until its drone first reports.
     pub idle_since_ms: Option<u64>,
     /// When a proxy last reported that the backend is in use.
     pub kept_alive_at_ms: Option<u64>,
@@ -308,7 +306,7 @@ pub struct ActivityRecord {
 pub struct BackendTemplate {
     pub name: String,
     pub version: u64,
-    /// Whether the version has a `key_domain`, or the key had a host name when the backend started.
+    /// Whether key URLs may reach the backend: its template has a `key_domain`, or its key had a host name.
     pub has_urls: bool,
     /// When the delayed soft termination is sent to the drone ([`crate::backends::DRAIN_REQUESTS_MS`]).
     pub drains_until_ms: Option<u64>,

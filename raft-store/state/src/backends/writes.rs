@@ -44,7 +44,7 @@ pub(crate) fn put_drone(cx: &mut Context, id: i32, record: &DroneRecord) {
     cx.txn.put(Table::Drones, row_keys::drone(id), cx.encode(record));
 }
 
-/// Moves a drone to the end of `drones_heard`. The caller writes the record.
+/// Records in the index `drones_heard` that the drone was just heard from. The caller writes the record.
 pub(crate) fn index_drone(cx: &mut Context, id: i32, record: &mut DroneRecord) {
     let from_ms = record.heard_indexed_at_ms.replace(cx.now_ms);
     cx.reindex(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
@@ -91,7 +91,7 @@ pub(crate) fn index_terminated(cx: &mut Context, id: &str, backend: &BackendReco
     }
 }
 
-/// Releases up to `limit` supplied ids whose reservation ends by `until_ms`. Returns true if there were any.
+/// Frees up to `limit` caller-supplied backend ids reserved until `until_ms`. Returns true if there were any.
 pub(crate) fn forget_supplied_ids(cx: &mut Context, until_ms: u64, limit: usize) -> Result<bool, StateError> {
     let ids = take_due(cx, Table::SuppliedEnds, until_ms, limit)?;
     let any = !ids.is_empty();

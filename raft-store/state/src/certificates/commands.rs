@@ -13,16 +13,16 @@ pub enum TlsCommand {
     Configure(Option<AcmeConfig>),
     /// Replaces [`AcmeConfig::names`], if ordering is on.
     Rename(BTreeSet<String>),
-    /// Reschedules the next batch of host names, from [`crate::certificates::TlsSettings::review_after`].
+    /// After a settings change, reschedules the certificate checks of the next batch of host names.
     Review,
-    /// Replaces the ACME account, if its directory is in use and `previous` is the current thumbprint.
+    /// Replaces the ACME account, if its CA is in use and `previous` is the current account's thumbprint.
     SetAccount { previous: Option<String>, account: AcmeAccount },
     /// Stores an operator's own certificate for each of its names.
     Install { names: BTreeSet<String>, pem: SecretText, validity: Validity },
     /// Removes the operator's own certificate from one name.
     Uninstall { name: String },
-    /// Requests the order lease of a due name, with a random `id`. If the name needs no work or has reached a
-    /// rate limit, reschedules or deletes its record instead.
+    /// Requests the lease to order a due name's certificate, with a random `id`. If the name needs no work or
+    /// has reached a rate limit, reschedules or deletes its record instead.
     Lease { name: String, controller: u64, id: u64 },
     /// Advances the order for `name`. Accepted only while `lease` is the id of the name's latest lease.
     Step { name: String, lease: u64, step: OrderStep },
@@ -43,13 +43,13 @@ impl TlsCommand {
     }
 }
 
-/// A step of the controller that holds an order lease. The first three extend the lease; the others end it.
+/// A step in ordering a certificate. The first three extend the controller's lease; the others end it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OrderStep {
     Extend,
-    /// Must be accepted before the CA is asked for a new order. Ends the lease if a rate limit is reached.
+    /// Must be committed before the CA is asked for a new order. Ends the lease if a rate limit is reached.
     Begin,
-    /// Stores the pending order and its private key. Must be accepted before the order is finalised.
+    /// Stores the pending order and its private key. Must be committed before the ACME order is finalised.
     Store(PendingOrder),
     /// The CA has issued this chain for the key of the stored order.
     Issued {

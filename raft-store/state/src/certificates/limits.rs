@@ -2,13 +2,13 @@ use holdfast_tables::WEEK_MS;
 
 /// How long the lease of a certificate's order lasts after its holder's last step.
 pub const ORDER_LEASE_MS: u64 = 15_000;
-/// The head start that other controllers get over the one whose attempt has failed.
+/// After a controller's certificate order fails, the other controllers get this head start for the retry.
 pub const ORDER_STAND_BACK_MS: u64 = 3_000;
-/// Let's Encrypt's limit for one name.
+/// Let's Encrypt's hourly limit on failed validations of one host name.
 pub const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
-/// Let's Encrypt's limit for one name.
+/// Let's Encrypt's weekly limit on certificates for one host name.
 pub const CERTIFICATES_PER_WEEK_MAX: usize = 5;
-/// Maximum orders per namespace and clock hour, so that one namespace cannot use up the account's limit.
+/// Maximum certificate orders per namespace and clock hour, so that none uses up the ACME account's limit.
 pub const NAMESPACE_ORDERS_PER_HOUR_MAX: u64 = 50;
 /// Maximum first certificates per namespace and fixed week, for names below the cluster's domain. Let's
 /// Encrypt issues 50 per domain in any seven days, which can span two such weeks.

@@ -170,7 +170,7 @@ pub(super) fn load_tls_name(cx: &Context, name: &str) -> Result<TlsName, StateEr
     Ok(record)
 }
 
-/// Returns when the name's next order lease can be taken, or `None` if the cluster does not order for it.
+/// Returns when a controller may next order the name's certificate, or `None` if the cluster orders none.
 pub(super) fn order_time_ms(cx: &Context, name: &str, record: &TlsName) -> Result<Option<u64>, StateError> {
     let view = cx.view();
     if !view.is_ordered(&view.tls_settings()?, name)? {
@@ -246,7 +246,7 @@ fn forget_tls_name(cx: &mut Context, name: &str, revision: u64) -> Result<(), St
     Ok(())
 }
 
-/// Gives the name's certificates a new revision. The caller must store `record`.
+/// Changes the name's certificates under a new revision, which proxies follow. The caller stores `record`.
 pub(super) fn change_pems(
     cx: &mut Context,
     name: &str,

@@ -17,20 +17,20 @@ use holdfast_types::backoff::Backoff;
 
 const AFTER_REFUSAL: Backoff = Backoff::from_ms(30_000, 6 * HOUR_MS);
 const AFTER_SETBACK: Backoff = Backoff::from_ms(5_000, 5 * 60_000);
-/// After this many setbacks, which take about a day, a name is tried only once an hour.
+/// After this many failures other than the CA's refusals (about a day's worth), a name is tried hourly.
 const FREQUENT_SETBACKS_MAX: u32 = 300;
-/// The back-off after a failed precheck. It is short, because a precheck costs the CA nothing.
+/// The back-off after a name did not resolve to the proxies. It is short, because the CA was not contacted.
 const AFTER_PRECHECK: Backoff = Backoff::from_ms(5_000, 20_000);
-/// After this many failed checks, which take about a day, a name is checked only every [`RARE_PRECHECK_MS`].
+/// After this many failed DNS prechecks (about a day's worth), they run only every [`RARE_PRECHECK_MS`].
 const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
 const RARE_PRECHECK_MS: u64 = 120_000;
-/// The short delay after the CA hit a dead address, since it may pick a live one next. Rate limits apply.
+/// The short retry delay after the CA hit a dead proxy address, as it may pick another. Rate limits apply.
 const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
-/// Consecutive refusals after which the normal back-off applies. Let's Encrypt pauses a name at about 1,000.
+/// Refusals in a row after which a dead address gets the full back-off. Let's Encrypt pauses at about 1,000.
 const UNLUCKY_REFUSALS_MAX: u32 = 200;
-/// The minimum time between two leases of a name, whatever the lease holder requests.
+/// The minimum time between two leases to order a name's certificate, whatever the lease holder requests.
 const WAIT_MS_MIN: u64 = 1_000;
-/// How many expired counters a new order deletes. An order adds at most two.
+/// How many expired rate-limit counters a new order deletes. An order adds at most two.
 const OLD_COUNTS_PER_ORDER: usize = 4;
 
 /// A rate limit that blocks new orders until `until_ms`.
@@ -152,7 +152,7 @@ pub(super) fn lease_order(
     Ok(Outcome::Updated(is_granted))
 }
 
-/// Applies a lease holder's step. An expired lease works until another is granted, so no slow work is lost.
+/// Applies a step of a certificate order. An expired lease works until the next grant, so no work is lost.
 pub(super) fn order_step(
     cx: &mut Context,
     name: &str,
@@ -178,7 +178,7 @@ pub(super) fn order_step(
             let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
             change_pems(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
             let directory = record.progress.directory.clone();
-            // Count an issuance only while it is valid: one-day certificates need more than five a week.
+            // Count a certificate towards the weekly limit only while valid: one-day ones need seven a week.
             let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
             record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
             record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
@@ -191,7 +191,7 @@ pub(super) fn order_step(
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
-            // No validation starts before its order is stored, so the CA has counted no failure.
+            // The CA validates only after the order is stored, so until then it has counted no failure.
             let is_stored = record.progress.order.is_some();
             if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();

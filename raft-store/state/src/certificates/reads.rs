@@ -43,7 +43,7 @@ pub impl<R: ReadState> View<R> {
         rows.into_iter().map(|(key, pems)| Ok((revision(&key)?, decode(&pems)?))).collect()
     }
 
-    /// Returns true if the cluster orders a certificate for exactly `name`, unless an operator's covers it.
+    /// Returns true if the cluster orders a certificate for exactly `name`. Ignores operators' certificates.
     fn is_ordered(&self, settings: &TlsSettings, name: &str) -> Result<bool, StateError> {
         let Some(acme) = &settings.acme else { return Ok(false) };
         Ok(acme.names.contains(name)

@@ -24,11 +24,11 @@ pub fn covering_wildcard(name: &str) -> String {
 pub struct TlsSettings {
     /// `None` while the cluster orders no certificates.
     pub acme: Option<AcmeConfig>,
-    /// The ACME account. While `acme` is set, it belongs to that directory.
+    /// The ACME account. While `acme` is set, the account belongs to the CA that it names.
     pub account: Option<AcmeAccount>,
-    /// The cursor of a review after a settings change: later host names are not rescheduled yet.
+    /// After a settings change, the last host name whose certificate check has been rescheduled so far.
     pub review_after: Option<String>,
-    /// The latest revision, which is the last row key written to `tls_pems`.
+    /// The number of the latest change to any certificate, which is the last row key in `tls_pems`.
     pub revision: u64,
     /// The latest revision deleted from `tls_pems`. A proxy that is further behind needs a full listing.
     pub forgotten_revision: u64,
@@ -40,7 +40,7 @@ pub struct TlsSettings {
 pub struct AcmeConfig {
     pub email: String,
     pub directory: String,
-    /// The cluster's own names: the hosts of its connects, and `*.DOMAIN` for its key URLs.
+    /// The cluster's own names: the hosts in the URLs that connects return, and `*.DOMAIN` for key URLs.
     pub names: BTreeSet<String>,
 }
 
@@ -75,7 +75,7 @@ pub struct TlsName {
     pub own: Option<Validity>,
     pub issued: Option<IssuedCertificate>,
     pub progress: OrderProgress,
-    /// Each recent certificate's directory, and until when it counts against that CA's weekly limit.
+    /// Each recent certificate's ACME directory, and until when it counts against that CA's weekly limit.
     pub issuances: Vec<(String, u64)>,
     /// When proxies stopped serving the name. The record stays for a week, in case the name returns.
     pub retired_at_ms: Option<u64>,
@@ -98,7 +98,7 @@ pub struct IssuedCertificate {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OrderProgress {
     pub directory: String,
-    /// When the next lease can be taken. During a lease, this is the lease's deadline.
+    /// When a controller may next take the lease to order. During a lease, this is the lease's deadline.
     pub next_at_ms: u64,
     /// The end of the CA's `Retry-After`. Even an operator's retry waits until then.
     pub not_before_ms: u64,
@@ -119,7 +119,7 @@ pub struct OrderLease {
     pub id: u64,
     /// The member id of the lease holder.
     pub controller: u64,
-    /// Whether an order was counted under this lease.
+    /// Whether an order was begun under this lease, and so counted against the rate limits.
     pub has_begun: bool,
 }
 
@@ -170,7 +170,7 @@ pub struct TlsPems {
     pub name: String,
     pub own: Option<SecretText>,
     pub issued: Option<SecretText>,
-    /// Proxies must drop the name.
+    /// The name is no longer served, so proxies must drop its certificates.
     pub is_retired: bool,
 }
 

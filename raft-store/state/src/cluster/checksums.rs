@@ -107,7 +107,7 @@ pub fn compare(known: &ChecksumReports<'_>) -> Comparison {
     Comparison { verdict, differing, agreed }
 }
 
-/// Judges an index without a majority: `Undecided` if the `missing` voters could make one, else `Split`.
+/// Judges a log index whose checksums have no majority: `Undecided` if `missing` voters could make one.
 fn judge(
     voters: &[BTreeSet<u64>],
     index: u64,
@@ -126,7 +126,7 @@ fn judge(
     }
 }
 
-/// Ranks contested indexes: splits first, then the index that replicas retain longest, for the operator.
+/// Chooses which disputed log index to show the operator: splits first, then the longest retained checksum.
 fn weight(contested: &Verdict) -> (bool, u32, u64) {
     match contested {
         Verdict::Split { index, .. } => (true, index.trailing_zeros(), *index),

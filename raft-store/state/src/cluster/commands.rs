@@ -21,7 +21,7 @@ pub struct FormCluster {
     pub format_level: u32,
     /// The SHA-256 of the first access token's secret, in hexadecimal. `None` if the operator gave none.
     pub admin_digest: Option<String>,
-    /// The ceiling on ttls, if it is above the default ttl.
+    /// The longest ttl that a key may request, if it is above the default ttl.
     pub max_ttl_ms: Option<u64>,
 }
 
@@ -34,7 +34,7 @@ extensible!(FormCluster {
 
 encode_with_mask!(FormCluster);
 
-/// Changes the [`holdfast_tables::SuccessorsRecord`].
+/// A change to the record of the clusters that were restored from this cluster's backups.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum SuccessorCommand {
     /// Records an outage of this cluster that has ended.
@@ -47,6 +47,6 @@ pub enum SuccessorCommand {
     },
     /// An operator lets a superseded cluster grant and renew keys again.
     Resume,
-    /// Yields to the original cluster `cluster_id`, which has judged this restore and keeps running.
+    /// Stops this restored cluster in favour of its original, `cluster_id`, which decided to keep running.
     YieldTo { cluster_id: String },
 }

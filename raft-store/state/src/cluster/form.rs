@@ -1,4 +1,4 @@
-//! Forms the cluster, and raises its ceiling on ttls, the only initial setting that can change.
+//! Forms the cluster, and raises its maximum ttl, the only initial setting that can change.
 
 use super::commands::FormCluster;
 use super::format_level::set_format_level;
@@ -30,7 +30,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outco
         max_ttl_ms: form.max_ttl_ms,
     };
     if let Some(mut restored) = cx.view().restored()? {
-        // Keep the backup's settings, but not its id or secret, so that old drones and tokens are recognised.
+        // Keep the backup's settings, but not its id or secret, so old drones and tokens show as foreign.
         record.lease = restored.lease;
         record.max_ttl_ms = restored.max_ttl_ms;
         record.terminated_keep_ms = restored.terminated_keep_ms;

@@ -1,4 +1,4 @@
-//! The cluster itself: its formation, format level, checksums and successors.
+//! The cluster itself: its formation, format level and checksums, and the clusters restored from its backups.
 
 mod checksum_split;
 pub mod checksums;

@@ -34,7 +34,7 @@ pub(crate) fn judge_first_start(
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
-        // Begin the period here too: the backend may have opened the files at a lower format level.
+        // Record the version here too: at an older format level, opening the files did not record it.
         begin_period(cx, key, from, &record)?;
         return change_key_versions(cx, key, note_served).map(drop);
     }
@@ -50,7 +50,7 @@ pub(crate) fn judge_first_start(
     if !is_current || !has_undo || cx.view().lacked_files(backend, &drone)? {
         return Ok(());
     }
-    // Count a strike even on a faulty drone: falling back to the old version then shows the real cause.
+    // Count the failure even on a faulty drone: falling back to the old version then shows the real cause.
     let strikes = strikes_for(cx, backend, &drone).max(1);
     let add = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != from.version || setback.strikes == 0);
@@ -85,7 +85,7 @@ fn doubt_setback(versions: &mut KeyVersions) {
     }
 }
 
-/// Lets a pinned key's next start try the current version, be that later or earlier than its own.
+/// Lets a key that is pinned to another template version try the current one, be that later or earlier.
 pub(crate) fn unpin_key(cx: &mut Context, name: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
     let Some(current) = cx.view().template_in(&key.namespace, name)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));

@@ -3,7 +3,7 @@ use crate::entry::Context;
 use crate::starts::Need;
 use crate::templates::STRIKES_PER_FAILURE;
 
-/// Returns a failure's strikes against its version: only 1 on a suspect drone, and 0 on one with a problem.
+/// Weighs a backend's failure against its template version: 1 on a suspect drone, 0 on one with a problem.
 pub(super) fn strikes_for(cx: &Context, backend: &BackendRecord, drone: &DroneRecord) -> u32 {
     let scheduling = drone.scheduling();
     let condition = &scheduling.condition;

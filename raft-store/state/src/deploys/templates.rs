@@ -57,7 +57,7 @@ pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, S
     Ok(Outcome::Updated(true))
 }
 
-/// Whether a rollback moves the keys that have served with a later version.
+/// Whether a rollback also moves the keys that have already run a later template version successfully.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rollback {
     MovesKeys,

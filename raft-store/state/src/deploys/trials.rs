@@ -1,4 +1,4 @@
-//! The trial of a template's new version.
+//! The trial of a template's new version: one backend runs it as a canary before it is released.
 //!
 //! The state machine decides a trial, so it ends safely even if the command that began it is interrupted.
 
@@ -65,9 +65,9 @@ pub(crate) fn judge_trial(
     else {
         return Ok(());
     };
-    // Any exit of a kept key's backend is a failure. Other backends may be jobs.
+    // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
     let has_failed = backend.has_failed() || (backend.ended_unasked() && is_kept(cx, &backend.key)?);
-    // Exclude interrupted backends: one on a lost drone may have died long before its lifetime limit.
+    // Reaching the lifetime limit is a success, unless interrupted: on a lost drone it may have died earlier.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
     // A clean exit is no success if the template has kept keys, since their backends must keep running.

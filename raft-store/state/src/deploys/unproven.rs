@@ -7,7 +7,7 @@ use crate::templates::{TemplateVersion, Unproven, VersionReads, put_version};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 
-/// Marks an unproven version as working or failing, after its backend has become ready or terminated.
+/// Marks a version released without a trial as working or failing, once its backend is ready or terminated.
 pub(crate) fn judge_unproven(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     let from = backend.template.as_ref().filter(|_| cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS);
     let Some(from) = from else { return Ok(()) };

@@ -20,7 +20,7 @@ pub enum FromDrone {
     Activity {
         drone_id: i32,
         incarnation: String,
-        /// The notice's sequence number within the incarnation. For each backend, the latest wins.
+        /// The notice's sequence number within this run of the drone. For each backend, the latest wins.
         activity_id: i64,
         items: Vec<ActivityReport>,
     },
@@ -30,7 +30,7 @@ pub enum FromDrone {
         session: String,
     },
     Listed(Listed),
-    /// Like [`Renew`], but the renewed keys also join the drone's rounds for their ttls.
+    /// Like [`Renew`], and also adds the keys to the drone's renewal rounds, which renew keys in bulk.
     RenewAndJoin(Renew),
     RenewRound {
         drone_id: i32,
@@ -77,7 +77,6 @@ pub struct RegisterDrone {
     pub data_id: Option<String>,
     /// The drone's IP address, or empty if unknown.
     pub address: String,
-    /// The session's random id.
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
@@ -88,8 +87,8 @@ pub struct RegisterDrone {
     pub git_hash: String,
     /// The drone supports keys with their own ttl.
     pub own_leases: bool,
-    /// The digest of the drone's backends, only with `own_leases`. If it matches the record, the session
-    /// needs no list ([`crate::drones::Listing`]).
+    /// The digest of the drone's backends, only with `own_leases`. If it matches the drone's record, the
+    /// drone need not send a list of its backends ([`crate::drones::Listing`]).
     pub digest: Option<BackendsDigest>,
     pub condition: DroneCondition,
 }
@@ -131,11 +130,11 @@ pub struct Listed {
     pub session: String,
     /// Backends that the drone did not list, with their tokens.
     pub absent: Vec<(String, u64)>,
-    /// Listed backends that are leaving or were asked to terminate. The order is sent again.
+    /// Backends in the drone's list that must end. The order to terminate them is sent again.
     pub ending: Vec<String>,
-    /// Listed backends whose spawn arrived but was not acknowledged.
+    /// Backends in the drone's list whose spawn order arrived but was not acknowledged.
     pub received: Vec<String>,
-    /// This is the last batch, with which the list takes effect.
+    /// This is the last batch, which completes the drone's backend list and lets it get actions again.
     pub last: bool,
 }
 

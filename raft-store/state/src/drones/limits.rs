@@ -6,7 +6,7 @@ use holdfast_tables::DAY_MS;
 pub const DRONE_KEEP_MS: u64 = DAY_MS;
 /// How long a drained drone's record is kept, so that the drain outlasts a repair of the machine.
 pub const DRAINED_DRONE_KEEP_MS: u64 = 30 * DAY_MS;
-/// How long an active session protects its name from other incarnations, at most half the renewal interval.
+/// How long an active drone keeps another process from taking its name, at most half the renewal interval.
 pub const NAME_HELD_MS: u64 = 5_000;
 /// Maximum number of lost incarnations that are stored per drone name. Beyond it, the oldest is evicted.
 pub const LOST_INCARNATIONS_MAX: usize = 100;
@@ -29,11 +29,11 @@ pub const ACKS_PER_ENTRY_MAX: usize = 4096;
 pub const ACTIVITIES_PER_ENTRY_MAX: usize = 1024;
 /// Maximum number of backends in one `Listed` command.
 pub const LISTED_PER_ENTRY_MAX: usize = 1024;
-/// Maximum number of backends that are read to compute a drone's digest. No list can name more.
+/// Maximum number of backends that are read to compute a drone's digest. No drone can list more.
 pub const DIGESTED_BACKENDS_MAX: u64 = 65_536;
 /// Maximum number of pending actions that a registration searches for spawns that the drone has missed.
 pub const RESUME_ACTIONS_MAX: usize = 16;
-/// Maximum number of items (`FromDrone::items`) in one batch, which apply enforces. Proposers keep each
-/// command within the limit for its kind above, so that it fits into a batch.
+/// Maximum number of items (`FromDrone::items`) in one batch of drones' commands. The state machine enforces
+/// it. Proposers keep each command within the limit for its kind above, so that it fits.
 pub const BATCH_ITEMS_MAX: usize = 8192;
 const _: () = assert!(RENEWALS_PER_ENTRY_MAX < BATCH_ITEMS_MAX && ACKS_PER_ENTRY_MAX < BATCH_ITEMS_MAX);

@@ -53,7 +53,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // This full scan runs once per incarnation. Controllers throttle lists, which paces the scans.
+            // This scan runs once per drone process. Controllers throttle backend lists, which paces it.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }
@@ -81,7 +81,7 @@ fn handle_absent(
         return Ok(());
     }
     let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
-    // A downgraded drone would apply the default ttl instead of the key's own.
+    // A drone that was downgraded to an older release would apply the default ttl, not the key's own.
     let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
     if is_same_disk && knows_lease && spawn_again(cx, drone_id, drone, id, &backend)? {
         return Ok(());

@@ -27,7 +27,7 @@ pub struct Listing {
     drone_id: i32,
     session: String,
     data_id: Option<String>,
-    /// Later sessions may resume without a list, so an order to kill a leaving backend must be stored.
+    /// The drone may later reconnect without listing its backends, so orders to kill one must be stored.
     may_resume: bool,
     /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
     absent: BTreeMap<String, u64>,
@@ -100,7 +100,7 @@ impl Listing {
             if backend.termination_asked.is_some() && !must_end {
                 self.ending.push(item.backend.clone());
             }
-            // A listed state acknowledges the spawn. Without one, the backend may not be on disk yet.
+            // A state in the list proves that the spawn arrived. Without one, it may not be on disk yet.
             if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
                 self.received.push(item.backend.clone());
             }
@@ -108,7 +108,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Returns the differences. Call this after the last page.
+    /// Returns the differences between the drone's list and the state. Call this after the list's last page.
     pub fn finish(self) -> Differences {
         let part = || Listed { drone_id: self.drone_id, session: self.session.clone(), ..Listed::default() };
         let absent: Vec<_> = self.absent.into_iter().collect();

@@ -4,13 +4,13 @@
 //! case that invariant 1 excludes. But no message from the drone may affect the keys' next holders:
 //!
 //! - The drone's session ends, so its reports, lists, heartbeats and acknowledgements are ignored.
-//! - Renewals name no session. They are refused because the backends have terminated.
+//! - Renewals are not tied to a session, but are refused because the backends have terminated.
 //! - The drone gets no backend from an acquisition in flight, and no undelivered spawn.
 //! - The incarnation never registers again. A restarted Holdfast drone has a new one: it lists its backends,
 //!   and is ordered to kill them. Plane drones have none, so they are refused until the operator allows it.
 //!
-//! One entry frees a bounded number of keys. The name stays blocked until all are free, because a new
-//! incarnation would adopt the remaining backends.
+//! One log entry frees a bounded number of keys. The drone's name stays blocked until all are free, because a
+//! restarted drone would adopt the remaining backends.
 
 use super::commands::RegisterDrone;
 use super::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
@@ -84,7 +84,7 @@ pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> Re
     Ok(Outcome::Updated(updated))
 }
 
-/// Refuses a registration that a declaration of loss forbids. `old` is the name's current drone record.
+/// Refuses the registration of a drone that was declared lost. `old` is the name's current drone record.
 pub(super) fn refuse_lost(
     cx: &Context,
     register: &RegisterDrone,

@@ -84,7 +84,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     };
     record.change_scheduling(|scheduling| {
         scheduling.condition = register.condition.clone();
-        // Allow probes of demoted workloads at once, since a restart often follows a repair.
+        // Retry the workloads that failed on this drone at once, since a restart often follows a repair.
         if restarted {
             scheduling.demotions.iter_mut().for_each(|demotion| demotion.probe_at_ms = 0);
         }
@@ -96,8 +96,8 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     Ok(Outcome::Registered { drone_id })
 }
 
-/// Returns true if the `offered` digest lacks only the latest spawns, and those can still be sent, so that no
-/// list is needed. This is common after a leader change, since connects continue while a drone reconnects.
+/// Returns true if the drone's `offered` backend digest lacks only the latest spawns, and those can still be
+/// sent, so it need not list its backends. This is common when connects continue while a drone reconnects.
 fn lacks_only_spawns(
     cx: &Context,
     drone_id: i32,

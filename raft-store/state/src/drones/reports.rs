@@ -98,8 +98,8 @@ fn report_one(
     Ok((outcome, has_changed))
 }
 
-/// Replaces `lost` with the reported state if the drone ended the backend in time but reported after the
-/// key's expiry, as after an outage. Both count as interruptions, so earlier decisions stay valid.
+/// Replaces a backend's `lost` state with the reported one if the drone ended it in time but reported after
+/// the key's expiry, as after an outage. Neither state blames the program, so earlier decisions stay valid.
 fn correct_lost(
     cx: &mut Context,
     id: &str,

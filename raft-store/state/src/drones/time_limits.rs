@@ -3,13 +3,13 @@
 //! *Lifetimes and drains* are found through time indexes, a bounded number per entry. A drain's cursor is in
 //! the state, so the drain continues through leader changes and restarts.
 //!
-//! *Idle* backends of Holdfast drones are ended only by a new activity notice, never by time alone, so a
-//! drone that is cut off, restarted or unable to see connections ends nothing. The outcome of a notice tells
-//! the drone when to send the next. A connection may race with the order to terminate. The order therefore
-//! names its notice, the drone ignores it after a later connection, and the next notice cancels it. Proxies'
-//! keep-alives also count as activity.
+//! *Idle* backends of Holdfast drones are ended only by a new activity notice (the drone's report of their
+//! connections), never by time alone, so a drone that is cut off, restarted or unable to see connections ends
+//! nothing. The outcome of a notice tells the drone when to send the next. A connection may race with the
+//! order to terminate. The order therefore names its notice, the drone ignores it after a later connection,
+//! and the next notice cancels it. Proxies' keep-alives also count as activity.
 //!
-//! Plane drones send no notices, so each keep-alive from a proxy moves the backend in the time index.
+//! Plane drones report no connections, so each keep-alive from a proxy postpones a backend's idle deadline.
 
 use super::commands::ActivityReport;
 use super::limits::{DRAIN_ENDS_PER_ENTRY_MAX, DRAINS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};

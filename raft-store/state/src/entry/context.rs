@@ -10,9 +10,9 @@ pub(crate) const SPAWN_SUB: u32 = 0;
 /// The context of the log entry that is being applied. Every rule takes it as `cx`.
 pub(crate) type Context<'s, 'b> = EntryContext<'s, 'b, PlatformState>;
 
-/// This crate's part of the entry's context, which lasts for one entry.
+/// This crate's part of the context of the log entry that is being applied.
 pub(crate) struct PlatformState {
-    /// See [`Stamp::own_term_only`].
+    /// Only drones with a heartbeat in the current Raft term get backends ([`Stamp::own_term_only`]).
     pub(crate) own_term_only: bool,
     pub(crate) next_terminate_sub: u32,
     pub(crate) wakeups: BTreeSet<Wakeup>,

@@ -12,7 +12,6 @@ use holdfast_tables::{ReadState, StateError, Table, View, count_down, row_keys};
 /// Identifies a request, so that a retry gets the recorded outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Idempotency {
-    /// The caller's `Idempotency-Key`.
     pub key: String,
     /// The digest of method, path and body. A different request under the same key is refused.
     pub body_digest: [u8; 16],

@@ -1,5 +1,5 @@
 /// Maximum number of records of each kind that one sweep entry deletes.
 pub const SWEEP_RECORDS_MAX: usize = 512;
-/// The soft limit on idempotency records. Beyond it, only connects with a generated key get one, since they
-/// cannot be retried without it, and each starts a backend. Format level 1 refuses those and locks instead.
+/// The soft limit on idempotency records. Beyond it, only connects with a generated key name get one, since a
+/// retry would otherwise start a second backend. At format level 1, those and locks are refused instead.
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;

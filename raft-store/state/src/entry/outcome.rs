@@ -74,13 +74,12 @@ pub struct Holder {
     pub key: KeyConfig,
     pub backend_id: String,
     pub cluster: String,
-    /// The drone's name.
     pub drone: String,
     pub token: u64,
     pub state: BackendState,
     /// The hardest termination that has been requested.
     pub termination_asked: Option<TerminationKind>,
-    /// See [`crate::backends::BackendRecord::is_waited_for`].
+    /// A connect must wait until the key is free, because the backend is ending or may be gone.
     pub is_waited_for: bool,
     /// A connection token that all users share, instead of one token per user.
     pub static_token: Option<String>,
@@ -89,7 +88,6 @@ pub struct Holder {
     pub subdomain: Option<String>,
 }
 
-/// The reason why a command was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, thiserror::Error)]
 pub enum Refusal {
     #[error("the cluster is not formed yet")]
@@ -121,7 +119,7 @@ pub enum Refusal {
     /// The lease durations or the ttl are invalid.
     #[error("{0}")]
     Lease(String),
-    /// Backends that the cluster of the backup started may still be running.
+    /// This cluster was restored from a backup, and backends of the original cluster may still be running.
     #[error(
         "this cluster was restored from a backup; keys can be acquired in {} s, when every backend of the old cluster has \
          terminated", .wait_ms.div_ceil(1000)
@@ -151,19 +149,19 @@ pub enum Refusal {
     NotHolder,
     #[error("renewal of this key is prevented; it stays held until its deadline")]
     RenewalPrevented,
-    /// The drone's incarnation was declared lost. For a Plane drone, its name was.
+    /// This run of the drone was declared lost. For a Plane drone, the declaration covers its name.
     #[error(
         "this drone was declared lost: restart it (for a Plane drone: \"holdfast drones lost NAME --undo\")"
     )]
     DeclaredLost,
-    /// The incarnation to declare lost has been replaced by another.
+    /// The drone has restarted since the incarnation that was to be declared lost.
     #[error("drone {0:?} was restarted, so it is not lost: see \"holdfast drones list\"")]
     DroneRestarted(String),
     #[error("name is already used by another access token, {0:?}; revoke it first, or choose another name")]
     AccessTokenExists(String),
     #[error("there is no access token {0:?}")]
     NoSuchAccessToken(String),
-    /// Without an admin token, nobody could create another.
+    /// The last admin token cannot be revoked, since nobody could then create another.
     #[error("this would leave no admin token that never expires; create one first")]
     LastAdmin,
     #[error(
@@ -201,7 +199,7 @@ pub enum Refusal {
     #[error("the key's files are unavailable: {cause}")]
     FilesUnavailable {
         cause: String,
-        /// The wait is expected to end by itself within the key's ttl, or the time of a save.
+        /// The files are expected to become available within the key's ttl, or the time that a save takes.
         is_brief: bool,
     },
     #[error("only a backend that was started from a template can have an alarm")]
@@ -261,7 +259,6 @@ pub enum ReportOutcome {
     /// The backend belongs to another drone, data directory or fencing token. No order can be queued for it,
     /// so the session sends one directly, as for [`Self::Unknown`].
     NotHolder,
-    /// There is no such backend.
     Unknown,
 }
 

@@ -21,7 +21,7 @@ pub(crate) fn apply_replicas(
 ) -> Result<Outcome, StateError> {
     let mut record = cx.view().copies()?;
     match command {
-        // Ignore a wrapped `Reserve`: it needs no confirmation, and would bypass the proposer's checks.
+        // Ignore a `Reserve` inside `Confirmed`: it names no save, and would bypass the proposer's checks.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {

@@ -16,7 +16,7 @@ impl OneVersion for BackupsRecord {}
 pub struct BackupsRecord {
     /// The targets by URL, at most [`BACKUP_TARGETS_MAX`].
     pub targets: BTreeMap<String, BackupTarget>,
-    /// The backup timers' target. It survives [`BackupChange::Forgotten`], so it is not scheduled again.
+    /// The target of scheduled backups. It survives [`BackupChange::Forgotten`], or it would be re-added.
     pub scheduled: Option<String>,
 }
 
@@ -44,7 +44,7 @@ pub enum BackupChange {
 }
 
 impl BackupsRecord {
-    /// Applies `change` to the target `url`. Over the limit, evicts the oldest other unscheduled target.
+    /// Applies `change` to the target `url`. With too many targets, evicts the oldest other unscheduled one.
     pub fn change(&mut self, url: &str, wall_ms: u64, change: &BackupChange) {
         let new = BackupTarget { since_wall_ms: wall_ms, ..BackupTarget::default() };
         let target = self.targets.entry(url.to_owned()).or_insert_with(|| new.clone());

@@ -40,7 +40,7 @@ pub(super) fn change_files(
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
-    // Refuse to heal the save of a failed start: that would begin a new generation, and void the undo.
+    // Refuse to reopen files that a failed start wrote: a new generation would prevent undoing that start.
     if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
         return Ok(Outcome::Files(Verdict::Changed, Box::new(before)));
     }
@@ -66,7 +66,7 @@ pub(super) fn change_files(
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
-        // Extend the wait, so that a drone with many working copies is not given up while it reopens them.
+        // Extend the wait for drones' unsaved files, so that a drone that is still reopening some is kept.
         store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     }
     if record.loss != before.loss

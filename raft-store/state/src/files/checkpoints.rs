@@ -36,8 +36,8 @@ fn being_replaced() -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
 }
 
-/// Retains the head for [`crate::files::ASKED_SAVE_KEPT_MS`], dated `now_ms` since the files are unchanged.
-/// Evicts the oldest such save if there are too many, not counting those in `spared`.
+/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`], dated `now_ms` since the files are
+/// unchanged. Evicts the oldest such save if there are too many, not counting those in `spared`.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
     let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
@@ -51,7 +51,7 @@ fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId
     }
 }
 
-/// Names the head save, or returns why it cannot have `name`. `epoch` is the store's epoch.
+/// Makes the latest save a checkpoint called `name`, or returns why it cannot. `epoch` is the store's.
 fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), String> {
     let head = record.head.filter(|head| head.kind != SaveKind::Delete).ok_or("the key has no save yet")?;
     let saves = &record.checkpoints.saves;
@@ -74,7 +74,7 @@ fn name_head(record: &mut FilesRecord, name: &str, epoch: u64) -> Result<(), Str
     } else if record.is_open && record.format < SaveFormat::V2 {
         "the key was started by a drone older than version 0.5, or below format level 4; upgrade its drone, and restart it"
     } else {
-        // Only format 2 has named saves.
+        // Only save format 2 has named saves.
         record.format = record.format.max(SaveFormat::V2);
         record.checkpoints.saves.insert(name.to_owned(), head);
         return Ok(());

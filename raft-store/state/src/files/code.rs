@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Only a commit pins a save, a version can use only a pinned save, and a release keeps the saves that
-//! versions or backends use. Nobody holds the reserved key. An upload or deletion uses the token of the
-//! record's pause instead, so the next upload fences both.
+//! versions or backends use. Nobody holds the reserved key. An upload or deletion instead stores its fencing
+//! token in the record's `pause` field, so the next upload fences both.
 
 use super::changes::{OnChange, change_files};
 use super::checkpoints::{announce_checkpoints, schedule_collection};
@@ -102,7 +102,7 @@ pub(crate) fn check_code(
     Ok((!is_pinned).then_some(Refusal::NoSuchCode(code.save.id)))
 }
 
-/// Fences any upload for a template that is being deleted, so that its code need not wait for one.
+/// Cancels any upload of code for a template that is being deleted, so the code can be deleted without delay.
 pub(crate) fn end_code_upload(cx: &mut Context, template: &str) -> Result<(), StateError> {
     let key = code_key(template);
     let Some(stored) = cx.view().files(&key)? else { return Ok(()) };

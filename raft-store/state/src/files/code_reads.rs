@@ -22,7 +22,6 @@ pub impl<R: ReadState> View<R> {
         Ok(Some(self.files(&code.key())?.unwrap_or_default().store))
     }
 
-    /// Returns the number of live backends that use this code.
     fn code_backends(&self, template: &str, id: SaveId) -> Result<u64, StateError> {
         let row = row_keys::pair(template, &id.to_string());
         Ok(self.number(Table::CodeBackends, &row, "a number of backends")?.unwrap_or(0))
@@ -55,7 +54,7 @@ pub impl<R: ReadState> View<R> {
             needed.extend(pinned.iter().rev().take(CODE_UPLOADS_KEPT));
         }
         if !needed.is_empty() {
-            // Also keep the head, because the next upload builds on it.
+            // Also keep the latest save, because the next upload builds on it.
             needed.extend(record.head_id());
         }
         let mut saves = record.checkpoints.saves.clone();

@@ -14,11 +14,11 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The voter sets that the member applied after the format level was raised. Used only if the record
-        /// has none, in which case they have not changed since.
+        /// The Raft voter sets, as the member saw them after the format level was raised. Used only if the
+        /// replicas' record has no voters yet, in which case they have not changed since.
         voters: Vec<Vec<u64>>,
     },
-    /// An operator lets the promotion or removal of this member go ahead without waiting for the replicas.
+    /// An operator lets this member's promotion or removal go ahead before the replicas have every save.
     AcceptLoss { member: u64 },
     /// A files command, with the replicas that have confirmed the save that it names.
     Confirmed { copies: Vec<ReplicaId>, command: FilesCommand },
@@ -35,12 +35,12 @@ pub struct FilesCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FilesAction {
     /// Records that this cluster owns the store in the command's epoch. An earlier epoch is ignored. From
-    /// format level 4 on, repeating the current epoch replaces the awaited drones.
+    /// format level 4 on, repeating the current epoch replaces the list of `awaited` drones.
     Own {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,
     },
-    /// A drone has reopened the records of all its unsaved files.
+    /// In a restored cluster, a drone has reopened the records of all keys whose unsaved files it has.
     Listed {
         data_id: String,
     },
@@ -61,7 +61,7 @@ pub enum FilesAction {
         from: String,
         head: Option<Save>,
     },
-    /// Records a key's newest save, found by a take-over of the built-in store. Ignored once that is owned.
+    /// Records a key's newest save, which a restored cluster found in the built-in store before owning it.
     Adopt {
         key: KeyConfig,
         save: Option<Save>,
@@ -83,26 +83,26 @@ pub enum FilesAction {
 pub enum CodeAction {
     /// Begins an upload, whose token is the index of this entry. It fences any earlier upload or deletion.
     Begin,
-    /// Makes the upload's save the head, and pins it.
+    /// Makes the uploaded save the latest, and pins it against garbage collection.
     Commit(Save),
-    /// Unpins unneeded saves. If none remain, a drone may delete the code, with this entry's index as token.
+    /// Unpins unneeded saves. If none remain, a drone may delete the code, with this log index as its token.
     Release,
 }
 
 /// A change to a key's checkpoints. The outcome is as for [`FilesAction::Change`], or a refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CheckpointAction {
-    /// Gives the head save this name.
+    /// Gives the key's latest save this name.
     Name(String),
     Forget(String),
-    /// Begins a [`holdfast_types::files::Pause`], whose token is the index of this entry.
+    /// Holds back the key's starts for a restore. The pause's token is the index of this log entry.
     Pause,
     /// Renews the pause with this token, unless it has ended.
     RenewPause(u64),
     EndPause(u64),
-    /// Retains the head for a while as an unnamed checkpoint, if its save format allows that.
+    /// Retains the key's latest save for a while as an unnamed checkpoint, if its save format allows that.
     KeepHead,
-    /// Like [`FilesChange::Replace`], for a key without files. The fork gets the source key's template.
+    /// Copies another key's save to a key without files, like [`FilesChange::Replace`], with its template.
     Fork {
         parent: Option<SaveId>,
         save: Save,

@@ -35,7 +35,7 @@ pub(super) fn is_built_in(cx: &Context, url: &str) -> bool {
     url == CLUSTER_STORE && cx.format_level >= FORMAT_LEVEL_COPIES
 }
 
-/// Returns true if `replicas` are enough to confirm `save`, or if there is no save to confirm.
+/// Returns true if `replicas`, which have `save`, are a majority of the voters, or if there is no save.
 pub(super) fn is_confirmed(
     cx: &Context,
     save: Option<Save>,
@@ -44,7 +44,7 @@ pub(super) fn is_confirmed(
     Ok(save.is_none() || cx.view().copies()?.voters.are_enough(replicas))
 }
 
-/// Replaces a key's required save, and moves the key to the end of the log that the replicas follow.
+/// Sets the save that every replica must hold for a key, and queues the key for the replicas to fetch.
 pub(super) fn require_save(
     cx: &mut Context,
     key: &KeyConfig,
@@ -70,7 +70,7 @@ pub(super) fn require_head(
     record: &mut FilesRecord,
     replicas: &[ReplicaId],
 ) -> Result<bool, StateError> {
-    // Drones collect no garbage here: each controller collects its own replica.
+    // In the built-in store, drones collect no garbage: each controller cleans its own replica.
     record.collection = None;
     let before = cx.view().required_save(key)?.unwrap_or_default();
     let required_id = before.save.map(|save| save.id);
@@ -82,7 +82,7 @@ pub(super) fn require_head(
         required.save = record.head;
     }
     let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
-    // Reject an open whose listing missed a save, because too few of the responding replicas had it.
+    // Reject opening the files at an outdated save: too few of the responding replicas had the newest.
     if opens && record.is_open && record.head_id() < required_id {
         return Ok(false);
     }

@@ -1,4 +1,4 @@
-//! Pins the last save of a key's previous version, and an undo's save, so that the history cannot drop them.
+//! Pins the saves that a rollback or the undo of a failed start needs, so that garbage collection keeps them.
 
 use super::limits::{LAST_SAVE_KEPT_MS, LAST_SAVES_MAX};
 use super::undo::lasting_undo_point;
@@ -9,13 +9,13 @@ use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Save, SaveFormat, SaveId, SaveKind, is_unnamed};
 
-/// Returns the head save, if it can become an unnamed checkpoint. `epoch` is the store's epoch.
+/// Returns the latest save, if it can become an unnamed checkpoint. `epoch` is the store's epoch.
 pub(super) fn head_to_keep(record: &FilesRecord, epoch: u64) -> Option<Save> {
     let can_keep = record.format >= SaveFormat::V2 && record.is_current(epoch) && !record.is_damaged;
     record.head.filter(|head| can_keep && head.kind != SaveKind::Delete)
 }
 
-/// Pins the head before a backend of another version changes the files, since a rollback may need it.
+/// Pins the latest save before another template version changes the files, since a rollback may need it.
 pub(super) fn keep_last_save(
     cx: &mut Context,
     key: &KeyConfig,
@@ -44,8 +44,8 @@ pub(super) fn keep_last_save(
     change_key_versions(cx, key, keep).map(drop)
 }
 
-/// Pins an undo's save once the new backend's first save follows it, and unpins it when the files are
-/// replaced. `before` and `record` are the record before and after the change.
+/// Pins the save that would undo a new backend's start, once that backend has saved. Unpins it when the files
+/// are replaced. `before` and `record` are the record before and after the change.
 pub(super) fn keep_undo_point(
     cx: &Context,
     key: &KeyConfig,
@@ -60,7 +60,7 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // Keep a checkpoint that a user requested: its date is later than that of its restored copy.
+        // Unpin the restored save, unless a user has requested it since, which gave it a later date.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())
@@ -71,7 +71,7 @@ pub(super) fn spared_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>,
     Ok(last_saves(cx, key)?.into_iter().chain(lasting_undo_point(cx, key)?).collect())
 }
 
-/// Returns the saves that are currently pinned as the last saves of their versions.
+/// Returns the key's pinned saves from just before its recent changes of template version.
 fn last_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
     let all = cx.view().key_versions(key)?.map(|it| it.last_saves).unwrap_or_default();
     Ok(all.iter().filter(|it| it.kept_until_ms > cx.now_ms).map(|it| it.save.id).collect())

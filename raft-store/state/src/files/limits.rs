@@ -1,12 +1,12 @@
 //! Limits on files and code. Durations are in cluster time.
 
-/// Longest wait for a backend's final save, before another version starts and before the undo of a trial.
+/// Longest wait for a backend's final save, before another template version starts or its writes are undone.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
-/// Maximum number of undos that the leader handles in one pass, and that exist below format level 6.
+/// Maximum number of failed starts' undo records per pass of the leader, and in total below format level 6.
 pub const UNDOS_MAX: usize = 1_000;
-/// How many existing undos are checked for removal when one is added, from format level 6 on.
+/// How many undo records are checked for removal when one is added, from format level 6 on.
 pub const UNDOS_CHECKED: usize = 4;
-/// How long starts wait for a restore after its controller has last renewed the pause.
+/// How long a key's starts stay paused for a restore of its files, unless a controller renews the pause.
 pub const RESTORE_PAUSE_MS: u64 = 15_000;
 /// How long an upload of code may take, and how long its save then waits for a version to name it.
 pub const CODE_UPLOAD_MS: u64 = 6 * 60 * 60 * 1000;
@@ -16,23 +16,23 @@ pub const CODE_UPLOADS_KEPT: usize = 4;
 pub const CODE_DELETION_MS: u64 = 60_000;
 /// Maximum number of pinned saves of one template's code, for its stored versions and running backends.
 pub const CODE_SAVES_MAX: usize = 1_024;
-/// How long a requested save without a name is retained, even if the history would drop it.
+/// How long an unnamed save that a user requested is retained, even if normal retention would drop it.
 pub const ASKED_SAVE_KEPT_MS: u64 = 3_600_000;
 /// Maximum number of requested saves without a name per key.
 pub const ASKED_SAVES_MAX: usize = 8;
-/// How long a version's last save is kept after the key has started with another version.
+/// How long a key's last save under one template version is kept after it has started with another.
 pub const LAST_SAVE_KEPT_MS: u64 = holdfast_tables::DAY_MS;
-/// Maximum number of earlier versions' last saves per key.
+/// Maximum number of saves per key that are kept as the last ones of earlier template versions.
 pub const LAST_SAVES_MAX: usize = 4;
 pub const BACKUP_TARGETS_MAX: usize = 16;
 /// Maximum number of file stores that a cluster can own over its lifetime.
 pub const FILES_STORES_MAX: usize = 64;
 /// Maximum number of keys with files in one store, including keys whose files were deleted.
 pub const FILES_KEYS_MAX: u64 = 10_000_000;
-/// Maximum number of drones that are awaited after a store's take-over.
+/// Maximum number of drones whose unsaved files a restored cluster waits for after it takes over a store.
 pub const FILES_AWAITED_MAX: usize = 10_000;
-/// The minimum time that a start on another drone waits for a live home that cannot save, whatever the key's
-/// ttl. When an unresponsive store recovers, the home's requests must first time out.
+/// The minimum time that a start on another drone waits for a live home drone that cannot save, whatever the
+/// key's ttl. When an unresponsive store recovers, the home drone's requests must first time out.
 pub const FILES_CLAIM_MS_MIN: u64 = 60_000;
-/// How long `--accept-loss` lets a promotion or removal go ahead. A learner may first need a snapshot.
+/// How long `--accept-loss` lets a change of Raft voters go ahead. A learner may first need a snapshot.
 pub const ACCEPTED_LOSS_MS: u64 = 10 * 60_000;

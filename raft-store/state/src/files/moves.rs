@@ -1,4 +1,4 @@
-//! Moves a key's files to another store, and adopts the saves that a take-over finds.
+//! Moves a key's files to another store, and adopts the saves that a restored cluster finds in a store.
 
 use super::copies::{is_built_in, is_confirmed, require_save};
 use super::copy_reads::CopyReads;
@@ -13,7 +13,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_UNSAVED_MOVES;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, FilesRecord, ReplicaId, Save, Verdict};
 
-/// Moves a key's record to the store `url`. After a take-over, the record may be missing or stale.
+/// Moves a key's record to the store `url`. In a restored cluster, the record may be missing or stale.
 pub(super) fn move_files(
     cx: &mut Context,
     key: &KeyConfig,
@@ -35,7 +35,7 @@ pub(super) fn move_files(
     };
     let is_held = cx.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > cx.now_ms);
     let may_stay_open = cx.format_level >= FORMAT_LEVEL_UNSAVED_MOVES && before.is_current(source.epoch);
-    // A pending undo blocks the move, because an undo is valid only in its own epoch.
+    // A failed start that awaits its undo blocks the move, because the undo is valid only in its epoch.
     let awaits_undo = lasting_undo_point(cx, key)?.is_some();
     if (before.is_open && !may_stay_open) || is_held || awaits_undo || !source.awaited.is_empty() {
         return respond(Verdict::Unavailable, before);
@@ -88,7 +88,7 @@ pub(super) fn adopt(
     }
     let stored = cx.view().files(key)?;
     if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
-        // Keep the saves until an operator moves or deletes the key: it may have moved back since the backup.
+        // The record names another store, but the key may have moved back since the backup: keep its saves.
         return Ok(Outcome::Updated(true));
     }
     let earlier = cx.view().required_save(key)?.unwrap_or_default();

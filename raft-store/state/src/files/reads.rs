@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
     }
 
-    /// Returns up to `limit` open or damaged keys with their homes' data ids. `data_id` selects one home.
+    /// Returns up to `limit` unsaved or damaged keys with their drones' data ids. `data_id` selects a drone.
     fn unsaved_files(
         &self,
         data_id: Option<&str>,
@@ -116,7 +116,7 @@ pub impl<R: ReadState> View<R> {
         Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
     }
 
-    /// Returns true if a key may be waiting for `drone`, which an operator may yet have to declare lost.
+    /// Returns true if a key may be waiting for files on `drone`, which an operator may have to declare lost.
     fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         let Some(data_id) = &drone.data_id else { return Ok(false) };
         let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES

@@ -8,7 +8,7 @@ use holdfast_types::files::{Generation, Handover, Save, SaveId, Voters};
 
 /// The holder name of the lock on a key while an operator replaces its files.
 pub const RESERVED_BY: &str = "holdfast files";
-/// The owner of files last opened by a tenant's backend without a template. No template can have this name.
+/// The owner of files last used by a tenant's backend that had no template. It is no valid template name.
 pub const TENANTS_PROGRAM: &str = "(a tenant's program)";
 
 impl OneVersion for ReplicasRecord {}
@@ -33,17 +33,17 @@ impl ReplicasRecord {
 
 /// `required_saves/{namespace}\0{name}`: the save that every replica must hold, along with its history.
 ///
-/// This is the key's head, except after a take-over. It is then the newest save that was found, and the key's
-/// record may be older or missing.
+/// This is the key's last committed save, except after a restored cluster has taken over the store. It is
+/// then the newest save that was found, and the key's record may be older or missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RequiredSave {
     /// The log index of the key's entry in `required_save_log`.
     pub index: u64,
-    /// `None` if the key has moved to another store, or a take-over found no save of it.
+    /// `None` if the key has moved to another store, or a restored cluster found no save of it.
     pub save: Option<Save>,
     /// The key has moved to another store, so the replicas delete its saves.
     pub has_moved: bool,
-    /// A take-over may have missed later saves, and no start has been notified of that yet.
+    /// A restored cluster may have missed later saves, and no start has been notified of that yet.
     pub may_have_lost: bool,
 }
 
@@ -55,20 +55,19 @@ pub struct FilesStoreRecord {
     /// The cluster that wrote this record. A restored cluster has another id, and so does not own the store.
     pub cluster_id: String,
     pub epoch: u64,
-    /// Data ids of drones that may have unsaved files of an earlier epoch
-    /// ([`crate::files::FILES_AWAITED_MAX`]).
+    /// Data ids of up to `FILES_AWAITED_MAX` drones that may have unsaved files of an earlier store epoch.
     pub awaited: Vec<String>,
     /// Until when starts wait for the `awaited` drones.
     pub awaited_until_ms: u64,
     /// The number of keys that have, or have had, files in the store.
     pub keys: u64,
-    /// The total size of the keys' head saves.
+    /// The total size of the keys' latest saves.
     pub bytes: u64,
     /// How many times a key has resumed without its home drone's unsaved writes.
     pub losses: u64,
     /// The last cluster whose operator gave up a drone that might have had an earlier epoch's files.
     pub given_up_by: Option<String>,
-    /// The log index at which a drone last returned after the wait. Earlier starts may have missed its saves.
+    /// The log index at which an awaited drone last came back late. Earlier starts may have missed its saves.
     pub late_index: u64,
 }
 
@@ -77,7 +76,7 @@ impl FilesStoreRecord {
         self.awaited.is_empty() || now_ms >= self.awaited_until_ms
     }
 
-    /// Returns the take-over's state as seen by the start with `token`, or with `None` by a future start.
+    /// Returns whether drones may still bring unsaved files, for the start with `token` or a future one.
     pub fn handover(&self, now_ms: u64, format_level: u32, token: Option<u64>) -> Handover {
         match () {
             () if !self.is_settled(now_ms) => Handover::Pending,
@@ -93,8 +92,8 @@ impl FilesStoreRecord {
 
 impl OneVersion for Undo {}
 
-/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a version never serves. The
-/// row outlives a trial and the backend's record. A void row may remain until another is added.
+/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a template version never
+/// serves. The row outlives a trial and the backend's record. An obsolete row may stay until one is added.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,

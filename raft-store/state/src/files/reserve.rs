@@ -9,7 +9,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
-/// Returns true if a restore may lock a kept key: it is paused, or has no record in this store to pause.
+/// Returns true if a restore may lock a kept key: its starts are paused, or it has no files in this store.
 fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
@@ -35,7 +35,7 @@ pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Resul
     let lease = cx.cluster()?.lease;
     let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
     let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
-    // Dequeue a kept key, so that resuming it does not make it due before the lock ends.
+    // Take a kept key off the start queue, so that resuming it does not make it due before the lock ends.
     kept_key_started(cx, key, 0)?;
     Ok(Outcome::Locked { token, lease })
 }

@@ -1,4 +1,4 @@
-//! Tracks the stores that the cluster owns, and the drones that it awaits after a take-over.
+//! Tracks the stores that the cluster owns, and the drones whose unsaved files it awaits after a restore.
 
 use super::limits::{FILES_AWAITED_MAX, FILES_STORES_MAX};
 use super::reads::FileReads;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// Another data directory took the drone's name. Counts only before the take-over, which confirms it.
+    /// Another data directory took the drone's name. Counts only before a restored cluster owns the store.
     Replaced,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
     }
 }
 
-/// Handles a repeated take-over, which accepts newly known drones and gives up those that are gone.
+/// Handles a repeated take-over of a store: waits for newly known drones, and gives up those that are gone.
 pub(super) fn await_again(
     cx: &mut Context,
     url: &str,
@@ -81,7 +81,7 @@ pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departur
     let Some(data_id) = &drone.data_id else { return Ok(()) };
     let cluster_id = cx.cluster()?.cluster_id.clone();
     for (url, mut store) in cx.view().files_stores()? {
-        // After a restore, the declaration may come before the take-over.
+        // In a restored cluster, the drone may be declared lost before the store has been taken over.
         let is_to_be_taken =
             store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
         if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {

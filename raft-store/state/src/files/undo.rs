@@ -5,12 +5,12 @@
 //!                                                  └─▶ ends, never ready ─▶ its final save ─▶ undo ─▶ next backend
 //! ```
 //!
-//! The undo restores the save from before that start. It discards no acknowledged write: that save had closed
-//! the record, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone else
-//! has opened or replaced the files.
+//! The undo restores the save from before the failed start. It discards no acknowledged write: that save had
+//! all earlier writes, no proxy routes to a backend that is not ready, and the undo is void as soon as anyone
+//! else has opened or replaced the files.
 //!
 //! A start that changes a key's version gets its undo when it is scheduled. Any other first start gets its
-//! undo when it opens the files, because after a take-over only its drone knows the save.
+//! undo when it opens the files, because in a restored cluster only its drone knows the save.
 
 use super::limits::{TRIAL_SAVE_WAIT_MS, UNDOS_CHECKED, UNDOS_MAX};
 use super::reads::FileReads;
@@ -39,7 +39,7 @@ pub struct DueUndo {
 
 #[ext(UndoReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the token for restoring a free key's files: a pause's once they are saved, or a due undo's.
+    /// Returns the token under which a free key's files may be restored, by an operator or by a due undo.
     fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
@@ -83,8 +83,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !has_ended(backend) && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The backend was swept, and had it served, its undo would have been deleted. That is not so
-            // below format level 6, but a key whose files were last opened there has no versions.
+            // The backend's record is gone, and its undo would be too if it had served. Format levels below 6
+            // leave such undos behind, but a key last opened at those levels has no version history.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
@@ -155,14 +155,14 @@ pub(crate) fn undo_for(
     }
     let Some(record) = cx.view().files(key)? else { return Ok(None) };
     let Some(store) = cx.view().owned_files_store(&record.store)? else { return Ok(None) };
-    // Require the current epoch: the store may have a newer save than a record from a backup.
+    // Require the current store epoch: the store may have a newer save than a record from a backup.
     let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
     let generation = Generation { epoch: store.epoch, token: cx.at.index };
     let save = if is_complete { record.head_id() } else { None };
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Creates an undo for a backend that opened a clean working copy, unless its version had the files last.
+/// Creates an undo for a backend that opened fully saved files, unless its template version had them last.
 /// `before` and `record` are the files record before and after the open.
 pub(super) fn guard_first_start(
     cx: &mut Context,
@@ -202,7 +202,7 @@ pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option
 
 /// Stores a key's undo, and deletes some undos that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
-    // Check only a few rows from level 6 on, where serving or restoring already deletes nearly all of them.
+    // Check only a few undos from format level 6 on, where serving or restoring deletes nearly all of them.
     let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
     for (other, earlier) in cx.view().undos(&[], checked)? {

@@ -20,7 +20,7 @@ impl KeyRules {
         if self.is_by_alarm { None } else { self.keep.as_ref() }
     }
 
-    /// Returns true if an operator keeps or suspends the key, which then counts in `key_rules`.
+    /// Returns true if an operator keeps or suspends the key, so that it counts towards `KEY_RULES_MAX`.
     pub fn is_by_operator(&self) -> bool {
         self.is_suspended || self.operators_keep().is_some()
     }
@@ -39,9 +39,9 @@ impl KeyRules {
 /// A queue of free keys that the leader should start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartQueue {
-    /// Keys that an operator keeps. They start first, and drones reserve room for them.
+    /// Keys that an operator keeps running. They start first, and drones reserve room for them.
     Kept,
-    /// Keys that only a rung alarm keeps. They have the priority of an ordinary connect.
+    /// Keys that must run only because their alarm has rung. They have the priority of an ordinary connect.
     Alarms,
 }
 

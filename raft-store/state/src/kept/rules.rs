@@ -77,7 +77,7 @@ pub(crate) fn change_rules(
     Ok(Outcome::Updated(true))
 }
 
-/// Makes `key` a kept key of `template`. The current holder, if any, keeps the key until it ends.
+/// Makes the leader start `key` from `template` whenever it is free. Any current holder is unaffected.
 pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
     if cx.view().template_in(&key.namespace, template)?.is_none() {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
@@ -116,7 +116,7 @@ pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result
     change_rules(cx, namespace, name, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
 }
 
-/// Suspends or resumes a key's starts. Returns `None`, and stores nothing, if the key cannot start itself.
+/// Suspends or resumes a key's starts. Returns `None`, and stores nothing, if nothing could start the key.
 pub(crate) fn suspend(
     cx: &mut Context,
     namespace: &str,
@@ -136,7 +136,7 @@ pub(crate) fn suspend(
     change_rules(cx, namespace, name, |rules| rules.is_suspended = is_suspended).map(Some)
 }
 
-/// Makes a free key due at once, if it is kept with this template.
+/// Ends a free key's restart back-off, if it is kept running with this template.
 pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<(), StateError> {
     let hurry = |rules: &mut KeyRules| {
         if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
@@ -184,7 +184,7 @@ pub(crate) fn schedule_restart(
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let now_ms = cx.now_ms;
-    // Cap the version at the current one: the queue is read only up to it, and a trial's is higher.
+    // Cap the template version at the current one: the start queue is read only up to it, not to a trial's.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
         Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
             cx.view().template(template)?
@@ -199,7 +199,7 @@ pub(crate) fn schedule_restart(
     };
     let freed = |rules: &mut KeyRules| {
         let Some(keep) = &mut rules.keep else { return };
-        // A job that finishes with its next alarm already due has not failed, so it does not back off.
+        // Do not back off after a backend that finished an alarm's work with the next alarm already due.
         let ended = ended.filter(|ended| !(rules.is_by_alarm && ended.is_finished_job()));
         let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
         let failed = ended

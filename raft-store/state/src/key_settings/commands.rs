@@ -14,7 +14,7 @@ pub enum KeySettingsCommand {
     Delete {
         namespace: String,
         name: String,
-        /// Marks the final step. Until then the key is suspended, as its dying backend could set an alarm.
+        /// The deletion's last step. Until then the key is suspended, as its backend could set an alarm.
         is_last: bool,
     },
 }

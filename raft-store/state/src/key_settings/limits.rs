@@ -1,4 +1,3 @@
-/// Maximum number of environment variables per key.
 pub const KEY_VARIABLES_MAX: usize = 64;
 /// Maximum total size of the names and values of a key's environment variables.
 pub const KEY_ENV_BYTES_MAX: usize = 16 * 1024;

@@ -16,7 +16,6 @@ pub struct KeySettings {
 }
 
 impl KeySettings {
-    /// Returns the total size of the variables' names and values.
     pub fn env_bytes(&self) -> usize {
         self.env.iter().map(|(name, value)| name.len() + value.len()).sum()
     }

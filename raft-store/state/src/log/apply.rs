@@ -25,7 +25,7 @@ use holdfast_tables::{Head, Position, StateError, Table, Txn, View, row_keys, se
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub outcome: Outcome,
-    /// The outcome is replayed from an earlier entry with the same idempotency key or claim.
+    /// The outcome is replayed from an earlier entry with the same idempotency key or lock request id.
     pub replayed: bool,
     pub wakeups: Vec<Wakeup>,
     /// Cluster time after the entry.

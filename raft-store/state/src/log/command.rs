@@ -40,7 +40,6 @@ use std::net::IpAddr;
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Proposal {
     pub command: Command,
-    /// Set if the request carried an `Idempotency-Key`.
     pub idempotency: Option<Idempotency>,
 }
 
@@ -156,7 +155,7 @@ pub enum Command {
     RevokeAccessToken {
         name: String,
     },
-    /// Like [`Lock`], but records which request acquired the key ([`holdfast_keys::claim_lock`]).
+    /// Like [`Lock`], but records the request's id, so that a retry is safe ([`holdfast_keys::claim_lock`]).
     Claim {
         lock: Lock,
         /// The request's id, which is the same in all of its attempts.
@@ -178,7 +177,7 @@ pub enum Command {
     DeleteTemplate {
         name: String,
     },
-    /// Like [`Acquire`], with a template's current version or its version on trial.
+    /// Like [`Acquire`], but starts the backend from a template's current version or its version on trial.
     Start(Box<Start>),
     /// Makes the leader start `key` from `template` whenever it is free. `None` stops keeping the key.
     Keep {
@@ -236,7 +235,7 @@ pub enum Command {
     Copies(Box<ReplicasCommand>),
     /// Changes a key's variables or host names, or deletes the key.
     KeySettings(Box<KeySettingsCommand>),
-    /// Raises the ceiling on ttls. The ceiling is never lowered, since keys may be held for that long.
+    /// Raises the maximum ttl. It is never lowered, since keys may be held for that long.
     RaiseMaxTtl {
         max_ttl_ms: u64,
     },
@@ -260,7 +259,7 @@ pub enum Command {
     },
     /// Changes the proxies' TLS certificates or their orders.
     Tls(Box<TlsCommand>),
-    /// As [`holdfast_keys::Claim`], and marks the key as [managed](holdfast_keys::KeyRecord::is_managed).
+    /// Acquires a lock like [`Self::Claim`], and marks it as one that an operator should not release.
     ClaimManaged {
         lock: Lock,
         claim: u128,
@@ -270,7 +269,7 @@ pub enum Command {
     StopLock(LockToken),
     /// Changes the record of the clusters that were restored from this cluster's backups.
     Successor(SuccessorCommand),
-    /// Like [`Self::RollBack`], but keys with files that have served with a version after `to` stay on it.
+    /// Like [`Self::RollBack`], but spares keys with files that have served with a version later than `to`.
     RollBackSparingKeys {
         name: String,
         from: u64,
@@ -282,7 +281,7 @@ pub enum Command {
         template: String,
         key: KeyConfig,
     },
-    /// As [`Self::Unlock`], and records that the holder has missed a deadline.
+    /// Releases a lock like [`Self::Unlock`], and records that the holder has missed a deadline.
     GiveBackLock(LockToken),
 }
 
@@ -311,7 +310,7 @@ impl Command {
             {
                 FORMAT_LEVEL_PAGED_SAVES
             }
-            // The released layout has no variant for this combination.
+            // The encoding of format levels 1 and 2 cannot hold a digest without `own_leases`.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }
@@ -421,7 +420,7 @@ impl Command {
         }
     }
 
-    /// Returns the lock request, claim id and attempt id, if the command is a claim.
+    /// Returns the lock request, claim id and attempt id, if the command is a `Claim` or `ClaimManaged`.
     pub fn claim(&self) -> Option<(&Lock, u128, u64)> {
         match self {
             Self::Claim { lock, claim, attempt } | Self::ClaimManaged { lock, claim, attempt } => {
@@ -432,10 +431,10 @@ impl Command {
     }
 }
 
-/// A sweep of expired keys and old records. Apply finds the expired keys in pages and rounds by itself.
+/// A sweep of expired keys and old records. Keys that are renewed in rounds expire without being listed here.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
-    /// Keys that looked expired, which apply rechecks. At most [`holdfast_keys::SWEEP_KEYS_MAX`].
+    /// Keys that looked expired, which are checked again. At most [`holdfast_keys::SWEEP_KEYS_MAX`].
     pub keys: Vec<SweepKey>,
     /// Whether to delete old records too, up to [`crate::entry::SWEEP_RECORDS_MAX`] of each kind.
     pub records: bool,

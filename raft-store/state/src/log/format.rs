@@ -8,13 +8,12 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_TYPED_OP
 
 /// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
 const EXTENSIBLE_VERSION: u8 = 2;
-/// The version byte for a [`crate::backends::Launch`] of [`FORMAT_LEVEL_TYPED_OPTIONS`]. Lower levels refuse
-/// it.
+/// The version byte of a proposal whose [`crate::backends::Launch`] needs [`FORMAT_LEVEL_TYPED_OPTIONS`].
 const TYPED_OPTIONS_VERSION: u8 = 3;
 
 impl Format for Proposal {
-    /// Encodes the proposal. Only forming a cluster and raising its level use the first layout, the only one
-    /// that levels 1 and 2 accept. Other commands use a later layout, so `apply` refuses them there.
+    /// Encodes the proposal. Only forming a cluster and raising its format level use the oldest layout, the
+    /// only one that levels 1 and 2 accept. At those levels, `apply` therefore refuses all other commands.
     fn write(&self, level: u32, to: &mut Vec<u8>) {
         let needs_first_layout = level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE;
         match &self.command {

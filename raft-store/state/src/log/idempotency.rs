@@ -22,8 +22,8 @@ use holdfast_types::planted::{Bug, planted};
 pub impl<R: ReadState> View<R> {
     /// Returns the row key of a request's idempotency record at `level`, and the possibly expired record.
     ///
-    /// From level 2 on, tenants' commands have separate `Idempotency-Key`s per namespace. The state machine
-    /// decides this, because the proposer may not know yet that the level was raised.
+    /// From format level 2 on, tenants' commands have separate `Idempotency-Key`s per namespace. The state
+    /// machine decides this, because the proposer may not know yet that the level was raised.
     fn recorded(
         &self,
         command: &Command,
@@ -32,7 +32,7 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
         let name = match command {
             _ if level < FORMAT_LEVEL_TENANTS => None,
-            // The same request by another access token revokes other tokens, so it needs its own record.
+            // Each access token revokes only the tokens that it issued, so each needs its own record.
             Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
                 let name = format!("{namespace}\0{key}\0{issuer}");
                 return self.idempotency(&name).map(|record| (name, record));
@@ -49,7 +49,7 @@ pub impl<R: ReadState> View<R> {
         let name = name.unwrap_or_else(|| key.clone());
         let mut record = self.idempotency(&name)?;
         if record.is_none() && name != *key {
-            // Fall back to a record from level 1. The digest rules out a request of another namespace.
+            // Fall back to a record from format level 1. The digest rules out another namespace's request.
             record = self.idempotency(key)?.filter(|record| record.body_digest == *body_digest);
         }
         Ok((name, record))
@@ -75,7 +75,7 @@ pub(super) fn run_once(
         cx.replayed = true;
         return Ok(record.outcome);
     }
-    // Without a record, a retry of these would start a second backend or conflict with its own lock.
+    // Without a record, retrying these commands would start a second backend or conflict with their own lock.
     let needs_record = matches!(command, Command::Lock(_))
         || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
         || matches!(command, Command::Acquire(acquire) if acquire.is_generated);

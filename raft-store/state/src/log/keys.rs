@@ -12,7 +12,7 @@ use holdfast_keys::{
 };
 use holdfast_tables::StateError;
 
-/// Returns the idempotency key that marks `claim` as withdrawn. No caller's key contains a space.
+/// Returns the idempotency key that marks the lock request `claim` as withdrawn. No caller's key has a space.
 fn tombstone(claim: u128) -> String {
     format!("claim {claim:x}")
 }
@@ -36,7 +36,7 @@ pub(super) fn apply_managed_claim(
     attempt: u64,
 ) -> Result<Outcome, StateError> {
     let outcome = apply_claim(cx, lock, id, attempt)?;
-    // Mark the key on a replay too, since the first attempt may predate the raise of the format level.
+    // Mark the lock as managed on a retry too: the first attempt may predate the format level for that.
     if matches!(outcome, Outcome::Locked { .. }) {
         mark_managed(cx, &lock.key)?;
     }
@@ -55,7 +55,7 @@ pub(super) fn apply_withdrawal(
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
             forget_response(cx, &record_name(namespace, record))?
         }
-        // Leave a tombstone: an attempt may still be in flight, or queued in a proxy.
+        // Record the withdrawal: an attempt to take the lock may still be in flight, or queued in a proxy.
         Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
             remember_response(cx, &tombstone(*id), [0; 16], &Outcome::Done)?;
         }

@@ -3,10 +3,10 @@
 //! A drone names every key that it wants renewed. Its controller compares the names with the members of the
 //! drone's [rounds](Round) and proposes only the difference, so an unchanged set costs a few bytes of log.
 //!
-//! The plan keeps no state between requests, so a key that the drone stops naming leaves its round. The state
-//! that it reads may be stale. `apply` then refuses the round, and its keys are renewed by name.
+//! The plan keeps no state between requests, so a key that the drone stops naming leaves its renewal round.
+//! The plan may read stale state. `apply` then refuses the round, and its keys are renewed by name.
 //!
-//! A client's locks are renewed in the same way.
+//! The locks of a [`LockClient`] are renewed in the same way as a drone's keys.
 
 use super::command::Command;
 use crate::drones::{FromDrone, Renew};
@@ -26,7 +26,7 @@ pub struct RenewalPlan<Owner = i32> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
-    /// The commands to propose. Rounds come first, since a key that joins a round invalidates its command.
+    /// The commands to propose. Renewal rounds come first: a key that joins one invalidates its command.
     parts: Vec<Part>,
     outcomes: Vec<RenewOutcome>,
 }
@@ -34,12 +34,12 @@ pub struct RenewalPlan<Owner = i32> {
 /// One command, and the keys that it renews.
 #[derive(Debug, Clone)]
 struct Part {
-    /// The round to renew, or `None` to renew the keys by name.
+    /// The renewal round, whose keys are renewed as a group, or `None` to renew the keys by name.
     round: Option<RenewRound>,
     positions: Vec<usize>,
 }
 
-/// A page of leases, with a flag for each lease that the request names.
+/// A stored page of leases, with a flag for each lease that the renewal request names.
 #[derive(Default)]
 struct NamedPage {
     page: LeasePage,
@@ -47,7 +47,7 @@ struct NamedPage {
 }
 
 impl RenewalPlan {
-    /// Plans to renew every key by name, without rounds, for a drone that requests each key separately.
+    /// Plans to renew every key individually, for a drone that sends one request per key.
     pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
         let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
         plan.name(keys, (0..keys.len()).collect());
@@ -87,14 +87,14 @@ impl RenewalPlan<LockClient> {
 }
 
 impl<Owner> RenewalPlan<Owner> {
-    /// Plans to renew each round of which at least half is in `keys`, and the remaining keys by name.
+    /// Plans to renew in bulk each renewal round of which at least half is in `keys`, and other keys by name.
     fn in_rounds<R: ReadState>(
         mut self,
         view: &View<R>,
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Read the rounds first. If a round's serial is unchanged at apply, the pages were current.
+        // Read the rounds before their lease pages: an unchanged serial then proves the pages were current.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {
@@ -122,7 +122,7 @@ impl<Owner> RenewalPlan<Owner> {
         Self { owner, joins: true, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
     }
 
-    /// Adds commands that renew keys by name, sorted by page so that no command touches all pages.
+    /// Adds commands that renew keys by name, sorted by lease page so that no command rewrites all pages.
     fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
         positions.sort_by_cached_key(|at| page_number(&keys[*at].id));
         let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
@@ -166,7 +166,7 @@ impl<Owner> RenewalPlan<Owner> {
 }
 
 impl NamedPage {
-    /// Marks `key` as named and returns its round's position, if it is in a round under the same token.
+    /// Marks `key` as requested and returns its renewal round's position, if it is in one under this token.
     fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
         let at = self.page.find(&key.id).ok()?;
         let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;
@@ -177,8 +177,8 @@ impl NamedPage {
     }
 }
 
-/// Builds a round's renewal. Returns `None` if fewer than half of its members are named: such a request is a
-/// retry or is for new keys, and the other members would only leave and rejoin.
+/// Builds the command for a renewal round. Returns `None` if fewer than half of its keys are requested: such
+/// a request is a retry or is for new keys, and the other keys would only leave the round and rejoin it.
 fn renew_round(round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
     let &Round { own_ttl_ms, serial, .. } = round;
     let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));

@@ -22,7 +22,7 @@ pub impl<R: ReadState> View<R> {
         Ok(is_due.then_some(Command::Sweep(Sweep { keys, records })))
     }
 
-    /// Returns true if a sweep at `now_ms` would find records to delete or to backfill.
+    /// Returns true if a sweep at `now_ms` would find records to delete, or old backends to index.
     fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
         let Some(cluster) = self.cluster()? else { return Ok(false) };
         for (table, keep_ms) in [

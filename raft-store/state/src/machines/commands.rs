@@ -24,11 +24,11 @@ pub enum MachineCommand {
     Remove {
         digest: String,
     },
-    /// As [`Self::Remove`], but the key URLs stay valid.
+    /// Deletes a machine like [`Self::Remove`], but the key URLs that its access tokens issued stay valid.
     Retire {
         digest: String,
     },
-    /// Revokes the key URLs of all retired machines of this name.
+    /// Revokes the key URLs that [`Self::Retire`] left valid, for all machines of this name.
     RevokeKeyUrls {
         name: String,
     },

@@ -2,5 +2,4 @@
 pub const MACHINES_MAX: usize = 2_000;
 /// Machine slots reserved for controllers, so that drones cannot block a dead controller's replacement.
 pub const MACHINES_RESERVED: usize = 20;
-/// Maximum number of unexpired join tokens.
 pub const JOIN_TOKENS_MAX: usize = 1_000;

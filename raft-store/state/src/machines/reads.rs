@@ -10,7 +10,6 @@ use holdfast_tables::{ReadState, StateError, Table, View};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_types::planted::{Bug, planted};
 
-/// The decision about a [`Join`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
     /// The machine to record, and the updated join token.
@@ -98,7 +97,7 @@ pub impl<R: ReadState> View<R> {
             ));
         }
         let machines_max = MACHINES_MAX - if is_controller(&machine) { 0 } else { MACHINES_RESERVED };
-        // Refuse a name with tokens: the joiner could pose as an existing drone, or revoke its token.
+        // Refuse a name that has access tokens: the joiner could pose as that drone, or revoke its token.
         if tokens
             .iter()
             .any(|(digest, token)| machine.owns(token) || join.tokens.iter().any(|(_, new)| new == digest))

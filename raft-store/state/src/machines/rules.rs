@@ -98,7 +98,7 @@ fn remove_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError>
 fn retire_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
     let mut issuers = cx.view().access_tokens()?;
-    // Do not retire an expiring token: its key URLs must not outlive it.
+    // Leave out expiring access tokens: the key URLs that they issued must not outlive them.
     issuers.retain(|(_, token)| {
         machine.owns(token) && token.grant.role == AccessRole::Admin && token.expires_at_ms.is_none()
     });

@@ -25,7 +25,7 @@ pub struct ConnectedProxy {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateRecord {
     pub proxy: String,
-    /// The id of the request that got the lease.
+    /// The id of the proxy's request that got the certificate lease.
     pub lease_id: String,
     /// When the lease began. It excludes other proxies for [`crate::proxies::CERTIFICATE_LEASE_MS`].
     pub leased_at_ms: u64,

@@ -118,8 +118,8 @@ pub(crate) fn acquire_for_backend(
     Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
 }
 
-/// Returns true if this start inherits the failure count of `failed`. A new version resets the count, unless
-/// the key alternates between two versions (after a setback, or in a trial) and so would never back off.
+/// Returns true if this start inherits the failure count of `failed`. A new template version resets the
+/// count, unless the key alternates between a failing version and its old one, and so would never back off.
 fn continues_failures(
     cx: &Context,
     failed: &BackendRecord,

@@ -16,7 +16,7 @@ pub struct Acquire {
     pub is_generated: bool,
     /// The backend to start if the key is free. With `None`, the command only looks up the holder.
     pub spawn: Option<Spawn>,
-    /// The ttl for a new backend's key, capped at the ceiling. `None` means the cluster's default.
+    /// The ttl for a new backend's key, capped at the cluster's maximum. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
     /// The caller is confined to the key's namespace, so no other namespace may share the subdomain.
     pub is_confined: bool,
@@ -40,12 +40,12 @@ pub struct Start {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Starter {
     Connect {
-        /// See [`Acquire::is_generated`].
+        /// The key's name was generated for this request, so a retry would start another backend.
         is_generated: bool,
     },
-    /// The leader, for a kept key.
+    /// The Raft leader, for a key that is kept running.
     Leader,
-    /// A request to a key URL. Apply checks its token again, so that a revoked URL starts nothing.
+    /// A request to a key URL. The state machine rechecks its token, so that a revoked URL starts nothing.
     Url {
         user: Option<String>,
         /// The digest of the access token that issued the URL.

@@ -37,7 +37,7 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns true if `launch` asks for files that `template` does not own. `None` is a start without one.
+    /// Returns true if `launch` asks for files whose owner is not `template`, which may be no template.
     fn has_foreign_files(
         &self,
         key: &KeyConfig,
@@ -154,7 +154,7 @@ pub impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
-        // Allow a start on a record from a backup: only a drone can see whether the store has outdated it.
+        // Allow a start if the record is from a backup: only a drone can see if the store has newer saves.
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
@@ -171,7 +171,7 @@ fn requires_files(
     {
         return Ok(false);
     }
-    // Exempt files that only failed starts had, so a broken version with `files` cannot block the old one.
+    // Exempt files that only failed starts used, so that a version without `files` can replace a broken one.
     let Workload::Template(name) = workload else { return Ok(true) };
     Ok(!view.key_versions_of(key, name)?.is_some_and(|versions| versions.has_only_failed_starts()))
 }
@@ -196,8 +196,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
     Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
 }
 
-/// Returns a refusal if a start with files must wait for a change of version. If a trial's refusal is not
-/// brief, the proposer starts the current version instead.
+/// Returns a refusal if a change of template version must wait for a save or an undo of the key's files. If a
+/// trial's refusal is not `is_brief`, the proposer starts the current version instead.
 fn held_back_by_deploy(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -212,7 +212,7 @@ fn held_back_by_deploy(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // Check the version history too: files that were given to a template bear its name before it has run.
+        // Check the version history too: `GiveTo` makes a template own files that it has never run with.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -229,7 +229,7 @@ fn held_back_by_deploy(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Wait only for an ended backend, whose save has a deadline: no other version can start instead.
+        // Wait only if the last backend has ended, which bounds the wait: no other version can start instead.
         && last.as_ref().is_some_and(has_ended)
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -1,4 +1,4 @@
-//! Chooses a drone for a start, and demotes drones on which a working workload has failed.
+//! Chooses a drone for a start, and demotes drones where a workload failed although it works elsewhere.
 
 use super::limits::CANDIDATES_MAX;
 use super::ranks::{Need, Rank};
@@ -38,7 +38,7 @@ pub(super) fn choose_drone(
     Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
 }
 
-/// Demotes the drones where a now ready workload has just failed, and lifts its own drone's demotion.
+/// Once `backend` is ready, demotes the drones where its key just failed, and lifts its own drone's demotion.
 pub(crate) fn start_has_worked(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;

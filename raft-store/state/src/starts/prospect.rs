@@ -77,7 +77,7 @@ pub impl<R: ReadState> View<R> {
             return self.held_by(key, Some(name), record).map(StartDecision::Settled);
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
-        // Ignore the `Keep` of a deleted template's alarm, since those alarms are deleted only in batches.
+        // Do not start a key for the alarm of a deleted template. Such alarms are deleted only gradually.
         if rules.is_by_alarm && self.alarm(&key.namespace, &key.name)?.is_none() {
             rules.keep = None;
         }

@@ -15,15 +15,14 @@ const FAILURES_BEFORE_UNWELL: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Need {
     pub namespace: String,
-    /// The start record that the new backend will get.
     pub start: StartRecord,
     /// The requirements of the key's files, set by `StartFilesReads::need_files`.
     pub files: Option<FilesNeed>,
-    /// The backend will run a version on trial with which its key has not served.
+    /// The backend will run a template version that is on trial, and that has not worked for this key yet.
     pub is_trial: bool,
-    /// The version differs from the one that the key has served with or, failing that, last ran.
+    /// The template version differs from the one that last worked for the key or, if none has, last ran.
     pub changes_version: bool,
-    /// See [`crate::backends::Launch::needs_isolation`].
+    /// The drone must run with `--isolate-backends`, because the backend has `egress` rules.
     pub needs_isolation: bool,
     /// The URL of the store that holds the template's code, if it has any.
     pub code_store: Option<String>,
@@ -39,7 +38,7 @@ pub struct FilesNeed {
     pub is_only_at_home: bool,
     /// The save format that the drone must support.
     pub format: SaveFormat,
-    /// After a take-over, the store may have saves of any format that the log does not know of.
+    /// In a restored cluster, the store may have saves that the log does not know of, in any format.
     pub may_have_newer_saves: bool,
     /// The disk space that downloading the files takes.
     pub size: Usage,
@@ -52,11 +51,11 @@ pub struct Rank {
     is_unwell: bool,
     /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
     lacks_store: bool,
-    /// The drone reads only format 1, and the key's format is unknown. At worst the start fails harmlessly.
+    /// The drone reads only save format 1, and the key's is unknown. At worst the start fails harmlessly.
     may_not_read_saves: bool,
-    /// 0 unless the key has just failed on the drone. Later failures rank higher, so a failing key rotates.
+    /// 0 unless the key just failed on the drone. Later failures weigh more, so the key rotates among drones.
     failed_here: usize,
-    /// The drone's disk is low, or may not fit the download. This is an estimate, so a failure weighs more.
+    /// The drone's disk is low, or may not fit the key's files. This estimate weighs less than a failure.
     lacks_room: bool,
     is_demoted: bool,
     was_cut_short_here: bool,
@@ -149,7 +148,7 @@ impl Need {
             }
         }
         let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
-        // Do not probe a demoted drone with a key that has just failed, or with a version on trial.
+        // Do not retry a demoted drone with a key that has just failed, or with a version on trial.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
         let demotion = scheduling.demotion(&self.namespace, &start.workload);
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {

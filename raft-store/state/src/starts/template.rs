@@ -14,7 +14,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 use holdfast_types::planted::{Bug, planted};
 
-/// Extra idle time for a trial, which passes only after the next heartbeat and the leader's next pass.
+/// Extra idle time for a trial's backend, since passing takes another heartbeat and a check by the leader.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Builds a spawn from the template, and acquires the key as for any other backend.
@@ -24,7 +24,7 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
         && await_next_version(cx, key, name, current.version)?
     {
-        // Deferring the key changed the state, so the outcome cannot be a refusal.
+        // Postponing the key until the next version changed the state, so the outcome cannot be a refusal.
         return Ok(Outcome::Updated(true));
     }
     let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
@@ -79,7 +79,7 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let outcome = acquire_for_backend(cx, &acquire, Some(from), cause)?;
-    // During a trial the key stays due, because the version on trial may ask for its files.
+    // Postpone a kept key that its files block, except during a trial, whose version may be able to use them.
     if matches!(outcome, Outcome::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()

@@ -29,7 +29,7 @@ pub struct VersionChoice {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChoiceKind {
     Current,
-    /// The current version, with which the key has not served yet.
+    /// The template's current version, which has not worked for this key yet.
     FirstStart,
     /// The version that the key last served with, because it is newer or the current version has failed.
     Pinned,
@@ -83,7 +83,7 @@ pub impl<R: ReadState> View<R> {
 /// Returns true if the key's files have no complete save, and none is expected.
 fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -> Result<bool, StateError> {
     let Some(record) = view.files(key)? else { return Ok(false) };
-    // Do not fall back after a take-over: the store may have saves that a later version wrote.
+    // Do not fall back to the old version in a restored cluster: a later version may have saved since.
     if view.owned_files_store(&record.store)?.is_none_or(|store| !record.is_current(store.epoch)) {
         return Ok(false);
     }

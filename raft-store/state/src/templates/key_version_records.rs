@@ -1,4 +1,4 @@
-//! The history of the template versions that had a key's files, from which [`crate::starts`] picks the next.
+//! The history of the template versions that ran with a key's files, which decides the key's next version.
 
 use super::limits::{STRIKES_MAX, VERSION_PERIOD_RECENT_MS, VERSION_PERIODS_MAX, VERSION_PERIODS_MIN};
 use bincode::{Decode, Encode};
@@ -21,7 +21,7 @@ pub struct KeyVersions {
     pub last_saves: Vec<LastSave>,
 }
 
-/// A key's last save before it moved to another version. It is pinned as a checkpoint under its id.
+/// A key's last save before it moved to another template version. It is pinned as a checkpoint under its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct LastSave {
     pub version: u64,
@@ -30,7 +30,7 @@ pub struct LastSave {
     pub kept_until_ms: u64,
 }
 
-/// Consecutive saves of a key that belong to one version.
+/// Consecutive saves of a key that were written under one template version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct VersionPeriod {
     /// The generation of the period's first save.
@@ -49,16 +49,15 @@ pub struct Setback {
     pub version: u64,
     /// The first backend that failed with the version. `None` if none was started, for lack of a final save.
     pub backend_id: Option<String>,
-    /// A description of the failure, for messages to users.
     pub cause: String,
-    /// The weight of the failures so far.
+    /// The weighted count of the failures so far. One on a suspect drone counts less.
     pub strikes: u32,
     /// The key's previous version worked after the failures, so they were not a machine's fault.
     pub is_confirmed: bool,
 }
 
 impl KeyVersions {
-    /// Returns the last version that may have served from the files.
+    /// Returns the last template version whose backend may have served requests from the files.
     pub fn served(&self) -> Option<u64> {
         self.periods.iter().rfind(|period| period.has_served || period.version.is_none())?.version
     }
@@ -74,7 +73,7 @@ impl KeyVersions {
             && self.periods.iter().all(|period| period.version.is_some() && !period.has_served)
     }
 
-    /// Returns true if another version has served since `last`. If not, newer saves of its version exist.
+    /// Returns true if another template version has served since the save `last`. If not, `last` is obsolete.
     pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
         let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);
         later.any(|period| period.has_served && period.version != Some(last.version))
@@ -101,7 +100,7 @@ impl KeyVersions {
         self.periods.push(VersionPeriod { after_ms, ..period });
         let is_recent =
             |next: &&VersionPeriod| next.after_ms.saturating_add(VERSION_PERIOD_RECENT_MS) > after_ms;
-        // A period ends where the next one begins.
+        // A period is recent if it ended recently, which is when the next one began.
         let kept = 1 + self.periods.iter().skip(1).filter(is_recent).count();
         self.periods
             .drain(..self.periods.len().saturating_sub(kept.clamp(VERSION_PERIODS_MIN, VERSION_PERIODS_MAX)));

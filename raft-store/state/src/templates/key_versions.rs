@@ -21,7 +21,7 @@ pub struct PinnedKey {
     pub setback: Option<Setback>,
 }
 
-/// Returns the prefix of a version's rows in `version_keys`. Keys with a setback sort after all others.
+/// Returns the prefix of a version's rows in `version_keys`. Keys that failed to upgrade sort last.
 fn index_prefix(template: &str, has_setback: bool, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0, u8::from(has_setback)], &version.to_be_bytes()].concat()
 }
@@ -49,7 +49,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.template_version(name, version)?.and_then(|stored| stored.stands_for).unwrap_or(version))
     }
 
-    /// Returns up to `limit` keys that last served with `version`, either with or without a setback.
+    /// Returns up to `limit` keys that last served with `version`, and have or have not failed to leave it.
     fn keys_of_version(
         &self,
         name: &str,
@@ -67,7 +67,7 @@ pub impl<R: ReadState> View<R> {
         self.0.scan(Table::VersionKeys, &start, Some(&end), limit)?.iter().map(key_of).collect()
     }
 
-    /// Returns the key's template name and pin, if [`Self::pinned_keys`] would list the key.
+    /// Returns the key's template name and version, if the key is pinned ([`Self::pinned_keys`]).
     fn pin_of(&self, key: &KeyConfig) -> Result<Option<(String, PinnedKey)>, StateError> {
         let Some(versions) = self.key_versions(key)? else { return Ok(None) };
         let name = &versions.template;
@@ -122,7 +122,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if a key's setback is obsolete, because the current version is a copy of its `own`.
+/// Returns true if a key's failure to upgrade is obsolete, as the current version is a copy of its `own`.
 fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &TemplateRecord) -> bool {
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }

@@ -1,4 +1,4 @@
-//! The record of a template, and the counts of the bounded tables that refer to templates and keys.
+//! The record of a template, and the row counts that enforce the limits on templates and keys' rules.
 
 use crate::backends::Launch;
 use crate::entry::{encode_with_mask, extensible};

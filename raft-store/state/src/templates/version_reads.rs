@@ -70,7 +70,7 @@ pub impl<R: ReadState> View<R> {
         self.named_rows(Table::Trials, TEMPLATES_MAX as usize)
     }
 
-    /// Returns the version on trial if this free key may try it. It and the current one must serve the key.
+    /// Returns the version on trial if this free key may try it. Both versions must allow its namespace.
     fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
         let is_for_key = |trial: &Trial| {
             trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
@@ -98,8 +98,8 @@ pub impl<R: ReadState> View<R> {
             .map(|stored| (trial.version, stored.template)))
     }
 
-    /// Returns true if the trial's backend was ready for `watch_ms`, as of its drone's last heartbeat. A dead
-    /// drone would report no failure.
+    /// Returns true if the trial's backend was ready for `watch_ms`. This is measured up to its drone's last
+    /// heartbeat, because a dead drone would report no failure.
     fn has_passed(&self, trial: &Trial) -> Result<bool, StateError> {
         let Some(id) = &trial.backend_id else { return Ok(false) };
         let Some(backend) = self.backend(id)?.filter(|backend| !backend.is_waited_for()) else {

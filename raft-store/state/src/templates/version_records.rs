@@ -15,7 +15,7 @@ pub struct TemplateVersion {
     /// `None` if the version was stored below format level 3.
     pub stored_at_ms: Option<u64>,
     pub state: VersionState,
-    /// The original version, if an automatic rollback stored this copy. Keys on a later version stay there.
+    /// The version that an automatic rollback copied to make this one. Keys on a later version stay there.
     pub stands_for: Option<u64>,
     /// Set if the version became current without a trial, until a backend works. From format level 6 on.
     pub unproven: Option<Unproven>,
@@ -35,8 +35,7 @@ impl TemplateVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Unproven {
     Untried,
-    /// The first failure. If no backend works before the next release, the version has
-    /// [failed](VersionState::Failed).
+    /// Holds the first failed start. Unless a backend works before the next release, the version has failed.
     Failing {
         backend_id: String,
         cause: String,
@@ -54,7 +53,6 @@ pub enum VersionState {
     Failed {
         /// The last backend that failed with the version.
         backend_id: Option<String>,
-        /// A description of the failure, for messages to users.
         cause: String,
     },
 }
@@ -69,6 +67,6 @@ pub struct Trial {
     pub watch_ms: u64,
     /// The backend that is currently trying the version.
     pub backend_id: Option<String>,
-    /// The weight of the failures so far.
+    /// The weighted count of the failures so far. One on a suspect drone counts less.
     pub strikes: u32,
 }

@@ -12,7 +12,7 @@ pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
     cx.txn.put(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), cx.encode(counts));
 }
 
-/// Adds this entry's version to a template's history. Call it before the template's record changes.
+/// Adds the version that this log entry stores to a template's history. Call it before the record changes.
 pub(crate) fn add_version(
     cx: &mut Context,
     name: &str,
@@ -64,7 +64,7 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
 }
 
 /// Deletes the `old` versions, except for up to [`KEYS_VERSIONS_MAX`] that keys last served with. Beyond
-/// that, the oldest without pinned keys go first: their keys are only asleep, and likely work with `current`.
+/// that, the oldest without pinned keys go first, since their keys likely work with `current` too.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,

@@ -1,7 +1,7 @@
-//! Authorizes a drone's changes to files. Its token must neither reach keys that were never placed on it, nor
-//! make changes that need an administrator.
+//! Authorizes a drone's changes to a key's files. The drone's access token must neither reach keys that were
+//! never placed on it, nor make changes that need an administrator.
 //!
-//! [`FilesRecord::change`] itself fences a start's and a home's changes. The controller checks the others.
+//! [`FilesRecord::change`] itself checks changes by the key's holder or home drone. Controllers check others.
 
 use super::{FilesChange, FilesRecord, SaveKind};
 
@@ -11,7 +11,7 @@ pub struct Sender<'a> {
     pub data_id: &'a str,
     /// One of the drone's backends holds the key.
     pub holds_key: bool,
-    /// A take-over is waiting for the drone's unsaved files, or the drone has an administrator's rights.
+    /// A restored cluster awaits the drone's unsaved files, or the drone has an administrator's rights.
     pub may_bring_files: bool,
     /// An administrator has given the drone a job to make exactly this change.
     pub has_job: bool,
@@ -39,7 +39,7 @@ impl FilesChange {
             Self::Reopen { .. } => was_home || (is_from_earlier_epoch && sender.may_bring_files),
             Self::Damaged { .. } => sender.holds_key,
             Self::Replace { .. } => sender.has_job,
-            // The home of a record from a backup may commit any kind of save that it finds in the store.
+            // After a restore from a backup, the key's home drone may commit any kind of save that it finds.
             _ => self.is_always_permitted() || is_from_earlier_epoch,
         }
     }

@@ -9,41 +9,42 @@ use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// How long an object outlives the last kept save that needs it, so that a download or export can finish.
+/// How long a stored object outlives the last retained save that needs it, so that a download can finish.
 pub const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 
-/// The drone's name in a [`Loss`] after a take-over, when the record does not say where the key last ran.
+/// The drone's name in a [`Loss`] if the record came from a backup and does not say where the key last ran.
 const UNKNOWN_DRONE: &str = "an unknown drone";
 
 /// A change to a [`FilesRecord`]. Every `head` and `parent` is a result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
     /// Opens the record for the backend with `token`. With `continues`, the working copy is
-    /// [`super::WorkingCopyVerdict::Home`]. Otherwise it equals the head, and two rules apply. To replace an
-    /// open home, the drone must have shown that it can write to the store. For a record that is not current,
-    /// `head` must be read after the store has settled, since a home may add a closing save until then.
+    /// [`super::WorkingCopyVerdict::Home`]. Otherwise it equals the head save, and two rules apply. To
+    /// replace a home drone that has unsaved writes, the caller must have shown that it can write to the
+    /// store. For a record from a backup, `head` must be read after the wait for drones' unsaved files has
+    /// ended, since the home drone may add a final save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
-    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. The home of
-    /// an open record that is not current also commits a stored save that [`Save::outdates`] the record.
+    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. For an open
+    /// record from a backup, the home drone also commits a stored save that [`Save::outdates`] the record.
     Commit { parent: Option<SaveId>, save: Save },
-    /// Makes the drone the open home, under a new token and without a backend. The drone has unsaved files
-    /// from an earlier epoch, or an intact copy of a current record's damaged head.
+    /// Opens the record with the calling drone as its home, under a new token and without a backend. The
+    /// drone has unsaved files from an earlier store epoch, or an intact copy of a damaged head save.
     Reopen { head: Option<Save> },
-    /// The home cannot save its changes.
+    /// The key's home drone cannot save its changes.
     #[serde(rename = "Trouble")]
     SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
     /// An object of the save `head` is missing or corrupt.
     Damaged { head: SaveId },
-    /// A [`Collection`] has finished. `again_in_ms` is the time until a save that the anchor keeps expires.
+    /// The garbage collection up to the save `anchor` is done. A retained save expires in `again_in_ms`.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// The home of a current record found its open working copy after a reboot. The copy has all of `head`,
-    /// but may lack later, unacknowledged writes. Must precede any other change that relies on the copy.
+    /// The home drone of a current record found its working copy open after a reboot. The copy has all of
+    /// `head`, but may lack later, unacknowledged writes. Must precede any other change that relies on it.
     Rebooted { generation: Generation, head: Option<SaveId> },
-    /// Closes the record without a save, since the working copy still equals the head. Its note must be
-    /// durably closed, or a take-over would treat it as unsaved. No save may have been attempted since the
-    /// head, because that save would be the store's newest.
+    /// Closes the record without a save, since the working copy still equals the head save. The copy's
+    /// [`super::Note`] must be durably closed, or a restored cluster would treat the copy as unsaved. No save
+    /// may have been attempted since the head, because that save would be the store's newest.
     Unchanged { generation: Generation, head: SaveId },
 }
 
@@ -58,7 +59,7 @@ pub enum Verdict {
     Wait,
     /// The token does not hold the key, or a later token has opened the record.
     Fenced,
-    /// The home has files that must not be given up, or the drone cannot read the saves' format.
+    /// The key's home drone has files that must not be given up, or the caller cannot read the saves' format.
     Unavailable,
 }
 
@@ -68,20 +69,20 @@ pub struct Holding {
     pub token: u64,
     /// The backend's `on_loss` setting. `None` for a lock.
     pub on_loss: Option<OnLoss>,
-    /// How long the holder waits before it replaces a live home that cannot save.
+    /// How long the holder waits before it takes the key's files from a live home drone that cannot save.
     pub claim_ms: u64,
 }
 
-/// The drones' progress in bringing their unsaved files into a store's current epoch after a take-over.
+/// The drones' progress in handing over their unsaved files to a restored cluster that took over their store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Handover {
-    /// Some drones have not handed over, and the deadline has not passed.
+    /// Some drones have not handed over their unsaved files, and the deadline has not passed.
     Pending,
-    /// The deadline has passed, and some drones have not handed over. They may have any key's unsaved writes.
+    /// The deadline has passed, and some drones have not handed over files. They may have any key's writes.
     Overdue,
-    /// Every known drone has handed over, so a key whose last save is intermediate ran on an unknown drone.
+    /// Every known drone has handed over its files, so a key without a final save ran on an unknown drone.
     Complete,
-    /// Every known drone has handed over, except for drones that an operator has given up.
+    /// Every known drone has handed over its files, except for drones that an operator has given up.
     GivenUp,
     /// The deadline has passed, and the format level is too low to tell the other cases apart.
     Unchecked,
@@ -94,7 +95,7 @@ pub struct ChangeContext {
     pub index: u64,
     pub epoch: u64,
     pub handover: Handover,
-    /// The requesting drone, as the home that it would become. `None` for an operator.
+    /// The requesting drone, which may become the key's home drone. `None` for an operator.
     pub caller: Option<Home>,
     /// The newest save format that the drone reads or, for an operator, that the format level allows.
     pub caller_format: SaveFormat,
@@ -128,8 +129,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at `store`, which has its head and a later epoch. A record that was not current
-    /// stays so. An open record keeps its home, which then saves to the new store.
+    /// Points the record at `store`, which has its head save and a later epoch. A record from an old epoch
+    /// stays non-current. An open record keeps its home drone, which then saves to the new store.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -167,7 +168,7 @@ impl FilesRecord {
                 if !is_home || !save.outdates(self.generation) || Some(save.id) < self.head_id() {
                     return Verdict::Fenced;
                 }
-                // The record stays in its epoch, since another drone may still bring newer files.
+                // The record stays in its old store epoch, since another drone may still bring newer files.
                 (self.head, self.is_open, self.needs_marker, self.save_problem) =
                     (Some(save), false, false, None);
                 self.raise_format(now);
@@ -205,7 +206,7 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // Keep `Missing`, or a download could later be mistaken for the missing working copy.
+                // Keep a `Missing` problem, or a later download could be mistaken for the lost working copy.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -298,7 +299,7 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // The key may have run unsaved on a given-up drone, so `on_loss: wait` reports a loss.
+                // The key may have unsaved writes on a drone that was given up, so `Wait` records a loss.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -308,7 +309,7 @@ impl FilesRecord {
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
             if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
-                // The home has reopened the record since this start was placed, and is about to close it.
+                // The home drone reopened the record after this start was placed, and will soon close it.
                 return Verdict::Wait;
             }
             if !self.may_be_claimed(on_loss) {
@@ -330,7 +331,7 @@ impl FilesRecord {
             self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
-        // Keep the save problem if the same working copy continues, since its home may still be failing.
+        // Keep the save problem if the same working copy continues, since its drone may still fail to save.
         self.save_problem.take_if(|_| !continues);
         self.open_at(token, head, now);
         Verdict::Done
@@ -360,7 +361,7 @@ impl FilesRecord {
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
-        // Restart the collection: a restore reuses old objects, which the old anchor may let expire.
+        // Reschedule garbage collection: a restore reuses old objects, which the pending run could delete.
         self.collection = None;
         self.set_head(save, now);
         Verdict::Done
@@ -373,7 +374,7 @@ impl FilesRecord {
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // Treat earlier backends' writes as possibly lost, since their fate is unknown.
+            // After a restore from a backup, treat earlier backends' writes as possibly lost.
             self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.save_problem) = (None, None);
         }

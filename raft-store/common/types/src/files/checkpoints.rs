@@ -1,4 +1,4 @@
-//! A key's checkpoints, which are named saves. `apply` changes them; no [`super::FilesChange`] reads them.
+//! A key's checkpoints: named saves. The state machine changes them; no [`super::FilesChange`] reads them.
 
 use super::{CODE_NAMESPACE, Save, SaveId};
 use crate::field_error::FieldError;
@@ -13,19 +13,19 @@ pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 #[serde(default)]
 pub struct Checkpoints {
-    /// The saves that garbage collection keeps, by name. Only the head can be named, so a collection that is
-    /// already running keeps it too.
+    /// The saves that garbage collection keeps, by name. Only the latest save can be given a name, so a
+    /// garbage collection that is already running keeps it too.
     pub saves: BTreeMap<String, Save>,
-    /// The template that owns the files, which had them last. It decides if `connect` may use checkpoints.
+    /// The template that last ran with the files. It decides if `connect` tokens may use checkpoints.
     pub template: Option<String>,
     pub pause: Option<Pause>,
 }
 
-/// Holds back a key's starts while its backend is terminated for a restore. In the record of a template's
-/// code, it represents the last upload or a deletion instead.
+/// Holds back a key's starts while its backend is terminated so that a save can be restored. In the record of
+/// a template's code, it instead holds the fencing token of the last upload or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
-    /// The token that may replace the files, like a lock's, once the key is free and they are saved.
+    /// The fencing token under which the files may be replaced, once the key is free and they are saved.
     pub token: u64,
     /// When the pause ends unless it is renewed, in cluster time.
     pub until_ms: u64,

@@ -14,12 +14,11 @@ pub const EVERY_SECONDS_MAX: u32 = 86_400;
 const EVERY_SECONDS_DEFAULT: u32 = 10;
 /// The largest [`FilesConfig::max_bytes`] and [`FilesConfig::max_files`], which any JSON parser keeps exact.
 pub const LIMIT_MAX: u64 = (1 << 53) - 1;
-/// Maximum number of patterns in [`FilesConfig::exclude`].
 const PATTERNS_MAX: usize = 128;
 const PATTERN_BYTES_MAX: usize = 256;
 /// Maximum total size of the patterns, which every backend's record and spawn message contain.
 const EXCLUDE_BYTES_MAX: usize = 4096;
-/// The pattern that [`FilesConfig::home`]'s default puts first in `exclude`, where limits ignore it.
+/// The `exclude` pattern that is added by default with [`FilesConfig::home`]. It counts towards no limit.
 pub const CACHE_PATTERN: &str = "/.cache";
 /// The name of [`FilesConfig::exclude`] in errors.
 pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";
@@ -87,12 +86,12 @@ pub struct FilesConfig {
     pub home: Option<bool>,
 }
 
-/// Returns the default `save` on sockets and in stored data. API requests have their own defaults.
+/// Returns the `save` mode of socket messages and stored data that omit it. API requests default differently.
 fn absent_save() -> SaveMode {
     SaveMode::Response
 }
 
-/// Returns the default `home` on sockets and in stored data.
+/// Returns the `home` setting of socket messages and stored data that omit it.
 fn absent_home() -> Option<bool> {
     Some(false)
 }

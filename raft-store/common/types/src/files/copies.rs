@@ -18,14 +18,14 @@ pub fn is_cluster_store(url: &str) -> bool {
 
 pub type DirectoryId = u64;
 
-/// A member and its directory. As a *confirmation*, it states that the directory could restore a save alone.
+/// A controller and its replica directory. In a commit, it confirms that the directory has the whole save.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ReplicaId {
     pub member: u64,
     pub directory: DirectoryId,
 }
 
-/// The voters as of a log entry, and the members' directories.
+/// The Raft voters as of a log entry, and the directory in which each member keeps its replica of the saves.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Voters {
     /// The voter set, or two sets in a joint membership. Empty until they are known.
@@ -59,11 +59,11 @@ impl Voters {
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
-    /// Returns true if the voters may change to `next`. `complete` has each replica's complete log index.
+    /// Returns true if the voters may change to `next`. Replicas have all saves up to their `complete` index.
     ///
-    /// The caller fixes the index `wanted` when the change is first requested. A later save is on a majority
-    /// of the current voters, which overlaps every majority of `next`. The following change waits for that
-    /// save, even if it was requested earlier.
+    /// `wanted` is the log index at which the change was first requested. A later save is on a majority of
+    /// the current voters, which overlaps every majority of `next`. The next change of voters waits for that
+    /// save, even if that change was requested earlier.
     ///
     /// A majority of the current voters must also have reached [`Self::index`]. A replica records the voters
     /// before it publishes an index, so voters that are two changes old cannot satisfy [`have_all_saves`].
@@ -98,7 +98,7 @@ pub struct RecordedVoters {
     pub index: u64,
     /// The directory of each voter that has one.
     pub sets: Vec<Vec<Option<DirectoryId>>>,
-    /// This directory has caught up at least once since the log learned of it.
+    /// This directory has had every committed save at least once since the log recorded the directory.
     pub was_complete: bool,
 }
 

@@ -1,7 +1,7 @@
 //! The rules that decide which copy of a key's files is current. No IO.
 //!
 //! The log has a key's [`FilesRecord`], a drone has a [`Note`] beside each working copy, and the store has
-//! the saves, named by [`SaveId`]. `apply`, the drones and the model all decide with this module's functions.
+//! the saves, named by [`SaveId`]. The state machine, the drones and the test model all use these rules.
 
 mod authority;
 mod change;
@@ -34,5 +34,5 @@ pub use save::{Generation, Save, SaveFormat, SaveId, SaveKind};
 pub use usage::Usage;
 pub use writes::Writes;
 
-/// A drone watches working copies with at least this many entries, and scans smaller ones at each save.
+/// A drone uses inotify on working copies with at least this many entries, and scans the others at each save.
 pub const WATCHED_ENTRIES_MIN: u64 = 200;

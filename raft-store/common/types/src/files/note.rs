@@ -29,9 +29,9 @@ pub struct Here<'a> {
 /// The classification of a working copy against its key's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WorkingCopyVerdict {
-    /// The working copy is current, and may be ahead of the head. It must be saved or used by a start.
+    /// The working copy is current, and may be ahead of the last save. It must be saved or used by a start.
     Home,
-    /// The working copy equals the head.
+    /// The working copy equals the last committed save.
     Equal,
     /// The working copy is safe to delete: its content was saved, or an operator deleted the files.
     Outdated,
@@ -49,23 +49,23 @@ impl Note {
         here: Here<'_>,
     ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
-        // This also holds for a record from a backup: replacing an open home always leaves a newer save.
+        // Valid even for a record from a backup: a drone that took over open files always left a newer save.
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // A late `Reopen` may have opened the record after the store showed these files to be saved.
+            // A late `Reopen` may have opened the record although the store already had these files.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // Not `Home`: since the backup, the record may have closed and the key run elsewhere.
+                // The record is from a backup, so the key may have run elsewhere since: do not claim `Home`.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone stopped after it opened the record, before it updated its note.
+                // The drone stopped after it opened the key's record, but before it updated this note.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -90,8 +90,8 @@ impl Note {
     }
 
     /// Returns true if the working copy was in use at a power loss, but is otherwise usable. If its content
-    /// equals the head, its note may be closed with the head as its base. An open record must first get
-    /// [`super::FilesChange::Rebooted`].
+    /// equals the save `head`, this note may be closed with that save as its base. If the key's record is
+    /// open, [`super::FilesChange::Rebooted`] must be applied first.
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
@@ -104,8 +104,8 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Returns true if a take-over resumed from a save older than `base`, so that this may be its only copy.
-    /// The record has only its last loss. A loss from before the take-over errs towards keeping the copy.
+    /// Returns true if a restored cluster resumed from a save older than `base`, so this may be its only
+    /// copy. The record has only its last loss. A loss from before the restore errs towards keeping the copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

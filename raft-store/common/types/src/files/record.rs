@@ -19,18 +19,18 @@ pub struct FilesRecord {
     pub head: Option<Save>,
     /// The drone that last wrote the files.
     pub home: Option<Home>,
-    /// The home may have writes that the head lacks.
+    /// The record is *open*: the home drone may have writes that the last committed save lacks.
     pub is_open: bool,
-    /// Generations up to this one may have lost unsaved writes. Later writes are in the head or at the home.
+    /// Writers up to this generation may have lost unsaved writes. Later ones are saved or on the home drone.
     pub abandoned: Generation,
-    /// A late save of a given-up home could be the store's newest, so a new save must precede any start.
+    /// A given-up drone could still upload the store's newest save, so a new save must precede any start.
     pub needs_marker: bool,
-    /// An object of the head is missing or corrupt. The next save reuses nothing.
+    /// A stored object of the last committed save is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
-    /// Why the home has not saved its changes.
+    /// Why the key's home drone has not saved its changes.
     #[serde(rename = "trouble")]
     pub save_problem: Option<SaveProblem>,
-    /// The last time that the key resumed without its home's unsaved writes.
+    /// The last time that the key resumed without its home drone's unsaved writes.
     pub loss: Option<Loss>,
     /// The next garbage collection, which deletes objects that no retained save needs.
     pub collection: Option<Collection>,
@@ -93,22 +93,21 @@ pub struct Home {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct SaveProblem {
     pub kind: SaveProblemKind,
-    /// A description of the problem, for messages to users.
     pub message: String,
     pub since_ms: u64,
-    /// The token of a start on another drone that can use the store, and when it began to wait.
+    /// The fencing token of a start that waits to take the key to another drone, and when it began to wait.
     pub claim: Option<(u64, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum SaveProblemKind {
-    /// The home cannot write to the store, or cannot read its own disk.
+    /// The key's home drone cannot write to the store, or cannot read its own disk.
     Failing,
     /// The directory exceeds a limit. The key stays on its home drone.
     TooLarge,
-    /// The home has no usable working copy.
+    /// The key's home drone has no usable working copy.
     Missing,
-    /// The home can reach the store but has not saved yet. The key stays, as no other drone would do better.
+    /// The home drone can reach the store but has not saved yet. The key stays, as no drone would do better.
     Pending,
 }
 
@@ -121,8 +120,9 @@ pub struct Loss {
     pub resumed_from: Option<Save>,
 }
 
-/// From `at_ms` on, objects older than `anchor` may be deleted, unless it or a save that it retains needs
-/// them. The anchor was the head at least an hour earlier, and no save older than the head can be committed.
+/// A scheduled garbage collection. From `at_ms` on, objects older than the save `anchor` may be deleted,
+/// unless it or a save that it retains needs them. `anchor` was the latest save at least an hour earlier, and
+/// no save older than the latest can be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Collection {
     pub at_ms: u64,
@@ -143,10 +143,10 @@ pub enum HomeState {
 /// The drones on which a free key may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartScope {
-    /// Any drone that uses the key's store, preferably its home.
+    /// Any drone that uses the key's store, preferably the one that last wrote the files.
     Anywhere,
     OnlyAtHome,
-    /// No drone, until the home has closed the record, can start the key, or is lost.
+    /// The key cannot start until its home drone has saved the files, can start the key, or is lost.
     Unavailable,
 }
 
@@ -161,7 +161,7 @@ impl FilesRecord {
         self.head.map(|head| head.id)
     }
 
-    /// Returns true if the data directory `data_id` may have writes that the head lacks.
+    /// Returns true if the drone's data directory `data_id` may have writes that the last save lacks.
     pub fn is_open_at(&self, data_id: &str) -> bool {
         self.is_open && self.home.as_ref().is_some_and(|home| home.data_id == data_id)
     }
@@ -175,8 +175,8 @@ impl FilesRecord {
         self.head.is_some_and(|head| head.kind != SaveKind::Delete)
     }
 
-    /// Returns the head, if an unchanged working copy may close the record without a new save. Only a final
-    /// save qualifies, because the next start or a take-over treats the other kinds specially.
+    /// Returns the last save, if an unchanged working copy may close the record without a new one. Only a
+    /// final save qualifies, because the next start or a restored cluster treats the other kinds specially.
     pub fn reusable_head(&self) -> Option<SaveId> {
         let needs_save = self.format < SaveFormat::V2
             || self.is_damaged
@@ -197,24 +197,24 @@ impl FilesRecord {
     }
 
     /// Returns the save to start from. `largest` is the store's newest, which matters only if the record is
-    /// not current. A store that lacks the record's head must not roll the files back.
+    /// from an earlier `epoch`. A store that lacks the record's last save must not roll the files back.
     pub fn head_by(&self, epoch: u64, largest: Option<Save>) -> Option<Save> {
         let newer = largest.filter(|save| !self.is_current(epoch) && Some(save.id) > self.head_id());
         newer.or(self.head)
     }
 
-    /// Returns true if the open home may be given up immediately.
+    /// Returns true if the key may resume at once without its home drone's unsaved writes.
     pub(super) fn may_resume(&self, on_loss: OnLoss, home: HomeState) -> bool {
         let is_lost = home == HomeState::Gone || self.has_save_problem(SaveProblemKind::Missing);
         home == HomeState::Declared || (is_lost && on_loss == OnLoss::Resume)
     }
 
-    /// Returns true if a live home may be given up, once another drone has waited long enough for it.
+    /// Returns true if another drone may, after a wait, take the key from a live home drone that cannot save.
     pub(super) fn may_be_claimed(&self, on_loss: OnLoss) -> bool {
         on_loss == OnLoss::Resume && self.has_save_problem(SaveProblemKind::Failing)
     }
 
-    /// Returns where the key may start. `can_start` and `has_failed` (its last start) refer to the home.
+    /// Returns where the key may start. `can_start` and `has_failed` (last start) are about its home drone.
     pub fn start_scope(
         &self,
         on_loss: OnLoss,
@@ -230,7 +230,7 @@ impl FilesRecord {
         match (can_start, has_failed) {
             (true, false) => StartScope::OnlyAtHome,
             _ if self.may_be_claimed(on_loss) => StartScope::Anywhere,
-            // Retry at home only if it cannot save. Otherwise the record is about to be closed.
+            // Retry on the home drone only if it cannot save. Otherwise its final save will free the files.
             (true, true) if self.save_problem.is_some() => StartScope::OnlyAtHome,
             _ => StartScope::Unavailable,
         }

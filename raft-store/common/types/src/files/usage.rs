@@ -37,7 +37,6 @@ impl Usage {
         self.zip(other, u64::saturating_sub)
     }
 
-    /// Returns true if either `bytes` or `files` is larger than in `other`.
     pub fn exceeds(self, other: Self) -> bool {
         self.bytes > other.bytes || self.files > other.files
     }

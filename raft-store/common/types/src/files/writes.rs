@@ -9,17 +9,17 @@ use super::{FilesRecord, Generation};
 pub enum Writes {
     /// The backend has ended, and a committed save has all of its writes.
     Saved,
-    /// The home's working copy has the writes. They are saved once the home commits a capture that began
-    /// after a request under `token`, which is the backend's or a successor's on the same working copy.
+    /// The writes are on the key's home drone. They are saved once it commits a save begun after a request
+    /// under `token`, the fencing token of this backend or of a successor on the same working copy.
     AtHome { token: u64 },
-    /// The record does not show the backend yet.
+    /// The backend has not opened the key's files yet, as far as the record shows.
     Unknown,
     /// Some of the writes may be lost.
     Lost,
 }
 
 impl FilesRecord {
-    /// Returns the state of the started backend `token`'s writes. `epoch` is the owned store's epoch, or 0.
+    /// Returns whether the started backend `token`'s writes are saved. `epoch` is 0 for an unowned store.
     pub fn writes_of(&self, token: u64, epoch: u64) -> Writes {
         let written = Generation { epoch, token };
         if self.generation.token < token {
