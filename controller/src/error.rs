@@ -200,7 +200,7 @@ impl From<Refusal> for Failure {
             | Refusal::FormatLevel(_)
             | Refusal::LevelTooLow
             | Refusal::DroneRestarted(_) => ApiErrorKind::ChangeUnsafe,
-            // Nothing was done. A retry helps only after an operator's decision, or after the quarantine.
+            // Nothing was done. A retry helps only after an operator acts, or a restore's quarantine ends.
             Refusal::ChecksumsDiffer { .. } | Refusal::Superseded { .. } | Refusal::Restored { .. } => {
                 ApiErrorKind::NoLeader
             }

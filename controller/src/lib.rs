@@ -30,10 +30,9 @@
 //! 4. *No resurrection*: this crate decides nothing about a key. It proposes, and `apply` decides.
 //! 7. *Bounded*: bodies, queues, waiting requests, streams and sockets have named bounds. A request beyond one is
 //!    refused with `Overloaded` or `InvalidRequest`.
-//! 8. *Unknown outcomes are reported as unknown*: every proposal has a deadline. `NoLeader` means that nothing was
-//!    done; otherwise the answer is `OutcomeUnknown`. Only commands that may be applied twice are retried (renewals,
-//!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
-//!    key two backends.
+//! 8. *Unknown outcomes are reported as unknown*: every proposal has a deadline. `NoLeader` means that
+//!    nothing was done; otherwise the answer is `OutcomeUnknown`. Only idempotent commands are retried. A
+//!    drone's registration never is: a late copy could revive a replaced session and give a key two backends.
 
 mod acme;
 mod addresses;

@@ -23,7 +23,8 @@ impl Accounts {
         self.transport.get_or_init(CaTransport::new).clone()
     }
 
-    /// Opens the stored account. Registers one first if there is none, or if its thumbprint is `gone`.
+    /// Opens the stored account. First registers a new one if there is none, or if the stored one has the
+    /// thumbprint in `gone`, which the CA has stopped accepting.
     pub async fn open(
         &self,
         app: &App,

@@ -1,4 +1,4 @@
-//! One attempt under a name's lease: polls the renewal window, places an order, or resumes a stored order.
+//! One attempt to obtain or renew a certificate, under the lease on its name.
 
 use super::accounts::Accounts;
 use super::lease::{AttemptError, NameLease};
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// Runs one attempt, and returns the final step, which releases the lease.
+/// Runs one attempt at a certificate. Returns the last step to commit, which releases the name's lease.
 pub async fn run(lease: &NameLease, accounts: &Accounts) -> Result<OrderStep, AttemptError> {
     let attempt = OrderAttempt::read(lease, accounts).await?;
     if let Some(plan) = attempt.later_renewal().await {
@@ -47,7 +47,7 @@ struct OrderAttempt<'a> {
     /// Number of this name's orders that failed in the last hour.
     failed_orders: usize,
     began: Instant,
-    /// The leader's wall clock at `began`. This machine's may be wrong.
+    /// The leader's wall clock at `began`, used because this machine's clock may be wrong.
     began_ms: u64,
 }
 
@@ -85,7 +85,7 @@ impl<'a> OrderAttempt<'a> {
         self.began_ms.saturating_add(since_ms)
     }
 
-    /// Polls the renewal window. Returns `None` if a certificate is needed now.
+    /// Asks the CA when to renew the certificate. Returns `None` if a new one is needed now.
     async fn later_renewal(&self) -> Option<RenewalPlan> {
         let (issued, pem) = self.current.as_ref()?;
         if self.pending.is_some() || issued.renew_at_ms <= self.began_ms {
@@ -101,7 +101,7 @@ impl<'a> OrderAttempt<'a> {
     }
 
     /// Runs the DNS precheck, and returns any address of the name at which no proxy responds. Fails in that
-    /// case if only one order remains for this hour, to keep that order until DNS is fixed.
+    /// case if the hourly limit on failed orders allows only one more, to keep it until DNS is fixed.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
         let failed = self.failed_orders;
@@ -209,8 +209,7 @@ fn dead(name: &str, address: IpAddr) -> String {
     )
 }
 
-/// Returns the host for connects under `wildcard`, if it is in `names`. During a change of domain, it differs
-/// from the public name.
+/// Returns the host of connect URLs under `wildcard`, if in `names`. It may be of a former domain.
 fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
     names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
 }

@@ -1,4 +1,4 @@
-//! The lease of one certificate's name. The state machine refuses the steps of an earlier holder.
+//! The lease that lets one controller order a name's certificate. `apply` refuses earlier holders' steps.
 
 use crate::app::App;
 use crate::error::Failure;

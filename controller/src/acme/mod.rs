@@ -48,7 +48,7 @@ async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error 
     let mut point = app.store.local();
     if point.view.tls_settings()?.acme.is_some() {
         // Read linearizably, so that a lagging replica takes no lease. The read also gives a follower the
-        // leader's time, which it needs to take over from an idle 0.7 leader that cannot reach the CA.
+        // leader's time, needed to take a lease from an idle leader of release 0.7 that cannot reach the CA.
         point = app.read_when_possible().await?;
     }
     // Scan on a blocking thread: when ordering is first enabled, all hosts are due at once.

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// How long a drone's addresses stay listed after its last heartbeat. Joined machines stay listed.
 const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
-/// This limit and the next keep the message below a drone's 2 MiB limit, even with only IPv6.
+/// This limit and the next keep the address list below a drone's 2 MiB per message, even with only IPv6.
 const MACHINES_MAX: usize = 30_000;
 const OF_PROXIES_MAX: usize = 8_000;
 /// The port on which proxies redirect to HTTPS.

@@ -51,7 +51,7 @@ async fn record(
     Ok(())
 }
 
-/// Returns the command that updates the addresses, or `None` if they are current or this is no member.
+/// Returns the command that records changed addresses. `None` without a change, or on a non-member.
 fn due_command(store: &Store, sightings: &[ProxySighting]) -> Result<Option<Command>, StateError> {
     let controller = store.id();
     let Some(member) = store.status().members.into_iter().find(|member| member.id == controller) else {

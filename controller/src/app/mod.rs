@@ -48,18 +48,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// How long a proposal may take before its request fails with `NoLeader` or `OutcomeUnknown`. After half of
-/// this time in a full lane, it fails with `Overloaded`.
+/// this time in a full proposal queue, it fails with `Overloaded`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum concurrent comparisons of a drone's backend list with the state. Without a limit, a mass reconnect
 /// would starve the thread that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
-/// Maximum concurrent proposals of alarm changes, since connects queue behind them in the same lane.
+/// Maximum concurrent proposals of alarm changes, since connects wait behind them in the same queue.
 const ALARM_CHANGES_MAX: usize = 64;
 /// Maximum log readers per client and drone. A drone allows 16 in total.
 const LOG_READERS_MAX: usize = 4;
 /// Maximum concurrent history requests per client. Each reads a store or scans all keys' events.
 const HISTORY_READERS_MAX: usize = 16;
-/// Maximum watches with renewals per client. Each can cost tens of thousands of events a second.
+/// Maximum key watches per client that include lease renewals, up to tens of thousands a second each.
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// Timeout of a linearizable read, after which it fails with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -68,7 +68,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the DNS cache is refreshed for the URLs of other members and of `--forward-auth`.
 const LOOK_AHEAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A cheap, cloneable handle to [`AppState`].
 #[derive(Clone)]
 pub struct App(Arc<AppState>);
 
@@ -81,7 +80,7 @@ pub struct AppState {
     pub proposals: Proposals,
     /// The built-in store for files.
     pub copies: Arc<BuiltInStore>,
-    /// The take-over of the built-in store started here. Kept until a request collects its result.
+    /// This controller's task that claims the built-in store for the cluster. Kept until a request polls it.
     pub take_over: Mutex<Option<TakeOverTask<()>>>,
     pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,
     /// Cache of the drones that can accept a backend.
@@ -176,7 +175,7 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
-/// Restarts the wait for machines' reports after each outage. Checking their tokens needs a leader.
+/// Restarts the wait for machines' status reports after each outage, since reporting needs a leader.
 async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReports) {
     let mut is_expecting = false;
     loop {
@@ -340,7 +339,6 @@ impl App {
         self.read(Consistency::Linearizable).await.map_err(unknown)
     }
 
-    /// Returns the cached list of drones that can accept a backend.
     pub async fn drone_list(&self) -> Result<Arc<DroneList>, StateError> {
         self.drones.get(|| TimedView::of(self.store.local())).await
     }
@@ -380,7 +378,7 @@ impl App {
         }
     }
 
-    /// Returns the cluster record, rereading it if `ttl_ms` exceeds the cached ceiling, which can be raised.
+    /// Returns the cluster record. Rereads it if `ttl_ms` exceeds the cached maximum ttl, which can rise.
     pub async fn cluster_for(&self, ttl_ms: Option<u64>) -> Result<Cow<'_, ClusterRecord>, Failure> {
         let is_enough = |cluster: &ClusterRecord| ttl_ms.is_none_or(|ms| ms <= cluster.ceiling_ms());
         let first = self.cluster().await?;
@@ -395,7 +393,7 @@ impl App {
     }
 
     /// Returns the cached cluster record: lease durations and the key that encrypts connection tokens. Its
-    /// ttl ceiling may be stale; see [`Self::cluster_for`].
+    /// maximum ttl may be stale; see [`Self::cluster_for`].
     pub async fn cluster(&self) -> Result<&ClusterRecord, Failure> {
         if let Some(cluster) = self.cluster.get() {
             return Ok(cluster);

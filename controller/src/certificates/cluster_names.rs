@@ -11,7 +11,7 @@ use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns the names that need certificates: each domain's host for connects and wildcard for key URLs.
+/// Returns the names that need certificates: per domain, the connect URLs' host and the key URLs' wildcard.
 pub fn wanted(app: &App) -> BTreeSet<String> {
     let names = app.names.borrow().clone();
     let dns_name = |authority: String| Some(host_name(&authority)).filter(|host| is_host_name(host));

@@ -60,7 +60,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
             {
                 let planned_ms = issued.map_or(0, |issued| issued.renew_at_ms).max(indexed_at_ms);
                 own.next_attempt_at = Some(planned_ms.max(succession_ms));
-                // Report the successor's failure only once the successor is due.
+                // Report a failure to order the replacement certificate only once the replacement is due.
                 if let Some(failure) = progress.failure
                     && succession_ms <= self.now_ms
                 {

@@ -1,4 +1,4 @@
-//! The controller's handling of templates' code. The rules are in `files/code.rs` of `holdfast-state`.
+//! Handles templates' code, the uploaded files that backends run. See `files/code.rs` in `holdfast-state`.
 
 pub mod fetch;
 pub mod relay;

@@ -13,7 +13,7 @@ use holdfast_state::files::FileReads;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// How often a waiting connect checks whether the key's home counts as lost, which no log entry announces.
+/// How often a waiting connect checks if the drone with the key's files is lost. No log entry signals that.
 const POLL: Duration = Duration::from_millis(100);
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -38,7 +38,7 @@ pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<()
     Ok(())
 }
 
-/// Returns the `files` setting of the holder's backend. `is_new` is true if this request started it.
+/// Returns the `files` setting of the key's backend. `is_new` is true if this request started the backend.
 pub(super) async fn of_holder(
     app: &App,
     plan: &Plan,

@@ -20,10 +20,10 @@ pub(super) async fn read_unless_free(
 ) -> Result<Option<ReadPoint>, Failure> {
     let local = app.store.local();
     let is_free = plan.spawn.is_some()
-        // Joining the batch's read costs less than looking the key up twice.
+        // If the batch's shared read has begun, joining it costs less than looking the key up twice.
         && !shared.is_some_and(SharedRead::has_begun)
         && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
-        // During the key's back-off, read instead of proposing, so that retries cost no log entries.
+        // While failed starts delay the key, read instead of proposing, so that retries cost no log entries.
         && local.view.backs_off(&plan.key, local.now_ms)?.is_none();
     if is_free { Ok(None) } else { shared_read::read(app, shared).await.map(Some) }
 }

@@ -20,7 +20,7 @@ pub(super) async fn restart(app: &App, plan: &Plan, backend_id: String) -> Resul
     Ok(())
 }
 
-/// Like [`restart`], for a connect with an `Idempotency-Key`. Uses the local state to see if it is due.
+/// Like [`restart`], for a connect with an `Idempotency-Key`. Skips it if the local state shows no need.
 pub(super) async fn restart_before_proposal(
     app: &App,
     plan: &Plan,

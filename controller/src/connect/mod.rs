@@ -86,7 +86,7 @@ pub struct PlannedSpawn {
     pub config: SpawnConfig,
     pub cluster: String,
     options: RunOptions,
-    /// The launch, built lazily because a connect to a held key does not need it.
+    /// The executable and options for the drone. Built lazily: a connect to a held key does not need them.
     launch: OnceLock<Launch>,
 }
 
@@ -110,7 +110,6 @@ impl PlannedSpawn {
         Ok(Self { config, cluster, options, launch: OnceLock::new() })
     }
 
-    /// Returns the executable and its options in the form that is sent to a drone.
     pub fn launch(&self) -> &Launch {
         self.launch.get_or_init(|| Launch::new(self.config.executable.clone(), self.options.clone()))
     }
@@ -227,7 +226,7 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// The time and log index of a decision. Tokens carry them, so that a later revocation voids the tokens.
+/// When a connect was decided. Its connection token carries this, so that a later revocation voids it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AsOf {
     pub now_ms: u64,
@@ -438,8 +437,7 @@ fn still_held(holder: &Holder) -> Failure {
     )
 }
 
-/// Acquires a key that seems free, and also returns its backend's `files` setting. `point` is the read, if
-/// any, that found the key free.
+/// Acquires a key that seems free, perhaps by the read `point`. Also returns its backend's `files` setting.
 async fn acquire(
     app: &App,
     plan: &Plan,
@@ -507,8 +505,8 @@ async fn propose(
             let own_term = (refusals > 0).then_some(point.term);
             let present = app.drones.newer_than(Instant::now(), TimedView::of(point)).await?;
             placed = plan.place(app, &present, own_term)?;
-            // After a quick change of leader, `apply` still accepts heartbeats from the previous term. Rule
-            // out those drones only after a second refusal.
+            // After a quick change of leader, `apply` still accepts drones last heard in the previous term.
+            // Rule out those drones only after a second refusal.
             if placed.is_err() && refusals == 1 {
                 placed = plan.place(app, &present, None)?;
             }
@@ -523,7 +521,7 @@ async fn propose(
         let answer = app.propose(command, idempotency.cloned()).await?;
         is_refused = answer.outcome == Outcome::Refused(Refusal::NoDrone);
         match answer.outcome {
-            // Retry a `NoDrone` refusal: the sessions may be new, or the heartbeats predate an outage.
+            // Retry on `NoDrone`: drones may have just reconnected, or their heartbeats predate an outage.
             _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
             }

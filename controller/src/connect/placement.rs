@@ -13,7 +13,7 @@ use holdfast_tables::StateError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// With less wait time left than this, a connect starts its key at a crowded home instead of moving it.
+/// With less wait time left, a connect does not wait for a save to move its key off a crowded drone.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.
@@ -32,8 +32,7 @@ fn program(executable: &Value) -> String {
 }
 
 impl Plan {
-    /// Picks candidate drones for a new backend. See
-    /// [`crate::drones::schedule::SuitableDrones::pick_present`].
+    /// Picks candidate drones for a new backend, or returns why there is none.
     pub(super) fn place(
         &self,
         app: &App,

@@ -19,7 +19,7 @@ const AUTH_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The template as last read, with the key domain for new URLs. `apply` reads it again.
+    /// The template as last read, with the domain for new key URLs. `apply` rereads the template.
     pub(super) record: TemplateRecord,
 }
 
@@ -66,8 +66,7 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            // Date the token no earlier than its template, or it is void. A read can see entries beyond its
-            // index.
+            // A token older than its template is void, and a read can see a template newer than `index`.
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);

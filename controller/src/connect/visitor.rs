@@ -1,4 +1,4 @@
-//! The user of a connect, and their token. A backend gets the user's data unchanged, or the connect fails.
+//! A connect's end user and token. The backend gets the user's data unchanged, or the connect fails.
 
 use super::{AsOf, is_deeper};
 use crate::error::Failure;
@@ -91,12 +91,11 @@ impl Visitor {
             backend_id: holder.backend_id.clone(),
             user: self.user.clone(),
             auth: self.auth.clone(),
-            // The connect that started the backend uses the record's secret, so a retry gets the same one.
+            // If this connect started the backend, use its stored secret, so that a retry gets the same one.
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // Date the token no earlier than its backend, or it has no route. A read can see beyond its
-            // index.
+            // A token older than its backend has no route, and a read can see a backend newer than `index`.
             issued_index: index.max(holder.token),
         };
         let token = connection_token::issue(key, &payload)

@@ -1,4 +1,4 @@
-//! Backends' last reported resource usage. It is only in the memory of the controller with the session.
+//! Backends' last reported resource usage, kept only in the memory of their drone's controller.
 
 use holdfast_api::http::BackendMetrics;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;

@@ -28,7 +28,6 @@ fn measurement(drone: &DroneRecord) -> Option<(i64, Pace)> {
     Some((ppm, pace))
 }
 
-/// Counts of one controller's drones by clock rate.
 #[derive(Debug, Clone, Copy, Default)]
 struct Tally {
     tolerable: usize,
@@ -40,7 +39,7 @@ struct Tally {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SuspectController {
     pub member: u64,
-    /// How many of the `measured` drones are off.
+    /// How many of the `measured` drones have a clock rate beyond the tolerance.
     pub off: usize,
     pub measured: usize,
     /// Whether the drones seem fast, which means that the controller is slow.
@@ -64,7 +63,7 @@ impl ClockCensus {
                 Pace::Slow => tally.slow += 1,
             }
         }
-        // One drone that is off makes its controller suspect only if no drone anywhere is within tolerance.
+        // A single drone with a wrong clock rate implicates its controller only if no drone's rate is right.
         let off_min = if tallies.values().any(|tally| tally.tolerable > 0) { 2 } else { 1 };
         let suspects = tallies.into_iter().filter_map(|(member, Tally { tolerable, fast, slow })| {
             let off = fast.max(slow);
@@ -75,7 +74,7 @@ impl ClockCensus {
         Self(suspects.collect())
     }
 
-    /// Takes a census of all drones with a recent heartbeat.
+    /// Finds the controllers with suspect clocks, from all drones with a recent heartbeat.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let Some(demand) = view.demand()? else { return Ok(Self::default()) };
         let mut drones = Vec::new();

@@ -1,5 +1,5 @@
-//! Tracks drones that just closed their socket at any controller, from log effects that are not stored. Until
-//! heartbeats time out, this steers placement and lets a drone's successor take its name.
+//! Tracks, in memory, the drones that just closed their socket at any controller. Until their heartbeats time
+//! out, this makes placement avoid them, and lets a restarted drone take its name back.
 
 use holdfast_state::entry::Wakeup;
 use parking_lot::Mutex;
@@ -15,7 +15,6 @@ const KEPT: Duration = Duration::from_secs(15);
 pub struct ClosedSessions(Arc<Mutex<HashMap<i32, Instant>>>);
 
 impl ClosedSessions {
-    /// Updates the set from the effects of applied entries.
     pub fn follow(&self, effects: &[Wakeup]) {
         for effect in effects {
             match effect {

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Width of a bucket. Only the least delayed heartbeat in each bucket counts.
+/// Width of a time bucket. Only the least delayed heartbeat in each bucket is used to measure the clock.
 const BUCKET_MS: i64 = 2_000;
 /// Number of buckets kept, so that the rate is measured over half a minute.
 const BUCKETS_MAX: usize = 16;
@@ -41,7 +41,7 @@ pub const SHOWN_MAX: usize = 50;
 struct Bucket {
     begin_ms: i64,
     offset_ms: i64,
-    /// When the largest offset was seen, on this controller's clock.
+    /// When the bucket's largest offset between the two clocks was seen, on this controller's clock.
     at_ms: i64,
 }
 
@@ -74,8 +74,8 @@ impl Drift {
         measured
     }
 
-    /// Returns the flattest of three slopes: over all buckets, the first half and the second half. A wrong
-    /// rate shows in all three, whereas a slower link or a clock step tilts only one half.
+    /// Returns the clock drift as the flattest of three slopes: over all samples, the first half and the
+    /// second. A wrong rate shows in all three, whereas a slower link or a clock step tilts only one half.
     fn slope(&self) -> Option<i64> {
         let first = self.buckets.front()?;
         let middle = self.buckets.get(self.buckets.len() / 2)?;
@@ -119,7 +119,7 @@ impl DroneClocks {
         }
     }
 
-    /// Returns the drones with the largest clock errors in ppm, and the count of errors beyond ρ.
+    /// Returns the drones with the largest clock errors in ppm, and how many exceed the tolerance.
     pub fn worst(&self) -> (Vec<(String, i64)>, u64) {
         let rows = self.0.lock();
         let mut all: Vec<_> = rows.sessions.values().map(|row| (row.drone.clone(), row.ppm)).collect();

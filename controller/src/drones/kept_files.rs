@@ -1,4 +1,5 @@
-//! Filters kept keys with files, so that keys waiting for a lost drone neither block starts nor reserve room.
+//! Finds which of the keys to be kept running can get at their saved files. The others, such as keys whose
+//! files are on a lost drone, must neither block starts nor reserve room on drones.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
@@ -35,7 +36,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         }))
     }
 
-    /// Returns true if the key's files allow a start in a store that `is_offered`. Cheaper than placement.
+    /// Returns true if the key's files are available and their store `is_offered`. Cheaper than placement.
     fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
         let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
             return Ok(true);
@@ -48,7 +49,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             && self.view.owned_files_store(&record.store)?.is_some())
     }
 
-    /// Counts the free keys, kept by an operator, that only need room on a drone whose store `is_offered`.
+    /// Counts the kept-running keys that are down, but have usable files in a store that `is_offered`.
     pub fn lacking_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
         let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()

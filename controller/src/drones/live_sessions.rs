@@ -1,8 +1,8 @@
 //! This controller's drone sessions, and the requests that other tasks send them: liveness probes, backends'
 //! output, commands in backends, and jobs on keys' files.
 //!
-//! A drone may take over the name of a dead one. The new connection probes the holder's session, which pings
-//! its drone and responds when it hears from it.
+//! A new drone may take the name of a dead one. To check that it is dead, the new connection probes the old
+//! session, which pings its drone and responds if the drone answers.
 
 use holdfast_api::code::{CodeJob, CodeResult};
 use holdfast_api::drone::LogLines;

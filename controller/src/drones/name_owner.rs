@@ -1,7 +1,8 @@
 //! Ties a drone's name to the data directory that has its backends.
 //!
-//! `apply` protects a name only for a few seconds after a heartbeat, and a drone's successor may take it at once. A clone of the
-//! machine would then get the name while the original reloads, and its empty list would end all the original's backends.
+//! `apply` protects a name only for a few seconds after a heartbeat, and a restarted drone may take it at
+//! once. A clone of the machine would then get the name while the original restarts, and the clone's empty
+//! list of backends would end all the original's.
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::{DroneReads, Presence};

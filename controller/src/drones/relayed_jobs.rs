@@ -73,7 +73,7 @@ impl DroneJob for ExecQuery {
         SessionRequest::Exec(self, to)
     }
 
-    /// Never resent: a start would run the command twice, and clients retry the other queries.
+    /// Exec queries are never resent: a start would run the command twice, and clients retry the others.
     fn is_repeatable(&self) -> bool {
         false
     }
@@ -88,7 +88,7 @@ impl DroneJob for CodeJob {
         SessionRequest::Code(self, to)
     }
 
-    /// A `Put` is not resent: the drone refuses a duplicate piece, so the upload must restart.
+    /// A `Put` of code is not resent: the drone refuses a duplicate chunk, so the upload must restart.
     fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Put(_))
     }
@@ -213,7 +213,7 @@ impl<J: DroneJob> RelayedJob<J> {
     }
 }
 
-/// Serves the jobs and surveys that other controllers relay here. `waits` handles their waits for locks.
+/// Serves drone jobs and connectivity checks relayed by other controllers. `waits` serves their lock waits.
 pub fn serve(
     store: &Store,
     sessions: LiveSessions,

@@ -1,4 +1,4 @@
-//! Room on a drone that is set aside for kept keys.
+//! Capacity on a drone that is set aside for keys that must be kept running.
 
 use holdfast_state::backends::DroneRecord;
 

@@ -28,11 +28,11 @@ use std::time::Duration;
 
 /// Minimum time for which the drone list is cached. Far below the heartbeat timeout.
 const LIST_VALID: Duration = Duration::from_millis(100);
-/// A long list is cached this long per drone, so that reading it takes a constant share of a core.
+/// The drone list is cached this long per listed drone, so that rereading takes a constant share of a core.
 const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
 /// Maximum time for which the drone list is cached, so that a new drone soon gets backends.
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
-/// Size of the random sample for a pick. The whole list is scanned only if too few of these suit.
+/// Number of drones sampled at random for a placement. All are scanned only if too few of these suit.
 const SAMPLE_DRONES: usize = 16;
 /// Maximum kept keys per template that get room reserved. Bounds the cost of reading the drone list.
 const RESERVED_PER_TEMPLATE_MAX: usize = 4096;
@@ -80,7 +80,7 @@ pub struct SuitableDrones<'a> {
     home: Option<ListedDrone>,
 }
 
-/// Tells which drones are absent at the time of a pick, which is later than the cached list.
+/// Tells which drones are silent or disconnected right now, which the cached drone list may not show.
 pub struct DronePresence<F> {
     /// The current cluster time.
     pub now_ms: u64,
@@ -117,7 +117,7 @@ pub struct WantedStart<'a> {
     pub launch: &'a Launch,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
-    /// Whether the start may wait briefly for a save, so that its key can leave a crowded drone.
+    /// Whether the start may wait briefly for its key's files to be saved, so as to leave a crowded drone.
     pub may_wait: bool,
 }
 
@@ -241,7 +241,7 @@ impl DroneList {
         Ok(list)
     }
 
-    /// Reserves room for free kept keys, even during their backoff, so that visitors do not take it.
+    /// Reserves room for kept-running keys that are down, even in back-off, so that no other key takes it.
     fn reserve_for_kept_keys<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
         let is_limited = |drone: &Arc<ListedDrone>| Reserved::is_limited(&drone.record);
         if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
@@ -346,7 +346,7 @@ impl<'a> SuitableDrones<'a> {
         }
     }
 
-    /// Returns the drone's sort key (whether it is absent, then its rank), or `None` if it cannot be picked.
+    /// Returns the drone's sort key: silent or disconnected last, then by rank. `None` if it is unsuitable.
     fn order(
         &self,
         pool: Option<&Pool>,

@@ -74,7 +74,7 @@ pub fn no_such_name(name: &str) -> Failure {
     Failure::not_found(format!("the key has no save named {name}; `holdfast files show` lists the names"))
 }
 
-/// Returns the newest save made by `at_ms`. Compares ids, since a restore keeps its old `as_of_ms`.
+/// Returns the newest save made by `at_ms`. Uses the ids' times, as a restored save keeps its `as_of_ms`.
 fn last_by(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)

@@ -12,11 +12,11 @@ use holdfast_state::files::{
 use holdfast_state::log::Command;
 use std::time::Duration;
 
-/// Maximum attempts to gather confirmations while the voters or their directories keep changing.
+/// Maximum attempts to have the voters confirm that they store a save, while they or their disks change.
 const ATTEMPTS_MAX: usize = 3;
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Proposes `command`, with confirmations if needed. Fails with `NotFound` if no replica has the whole save.
+/// Proposes `command` once the replicas confirm any save in it. Fails with `NotFound` if none has all of it.
 pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure> {
     let Some((key, save)) = unconfirmed(app, &command)? else {
         return app.propose(Command::Files(Box::new(command)), None).await;
@@ -58,7 +58,7 @@ fn unconfirmed(app: &App, command: &FilesCommand) -> Result<Option<(KeyConfig, S
     })
 }
 
-/// Allows `member` to be promoted or removed without waiting for the replicas to be complete.
+/// Allows `member` to be promoted or removed although the replicas of saved files are incomplete.
 pub async fn accept_loss(app: &App, member: u64) -> Result<(), Failure> {
     app.propose(Command::Copies(Box::new(ReplicasCommand::AcceptLoss { member })), None).await?;
     Ok(())

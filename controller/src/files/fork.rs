@@ -60,8 +60,7 @@ impl Fork {
                 reuses: false,
                 format: SaveFormat::V2,
                 now_ms,
-                // Any retention works here: the only earlier save is a deletion, which its successor always
-                // lists.
+                // Any value works: the only earlier save is a deletion, which the next save always retains.
                 keep_ms: KEEP_MS_DEFAULT,
             };
             app.copies.fork((&self.from, self.save), &self.to, new, record.is_current(self.epoch)).await?

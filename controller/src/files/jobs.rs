@@ -1,4 +1,4 @@
-//! Runs operators' store jobs on drones.
+//! Has drones run operators' jobs, such as a restore, in the store that holds keys' files.
 
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
@@ -41,7 +41,7 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            // Prefer the newest format: after a take-over, the store may have newer saves than the record.
+            // Prefer the newest save format: a store that was taken over may have saves not on record.
             let format = Reverse(drone.scheduling().condition.files_format());
             (
                 app.closed_sessions.contains(*id),

@@ -1,5 +1,5 @@
-//! Replies to a drone's queries. A query names neither the drone nor its store, and no reply shows another
-//! drone's data id, so a drone can act only as itself and in its own store.
+//! Replies to a drone's queries about keys' files. A query names neither the drone nor its store, and no
+//! reply shows another drone's data id, so a drone can act only as itself and in its own store.
 
 use super::confirmed;
 use super::status::{awaited_drones, held_by};
@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum candidate keys to sample a reply from. Sampling keeps unsavable keys from starving others.
+/// Maximum keys from which a reply is sampled at random, so that unsavable keys cannot starve others.
 const CHOICE_MAX: usize = 4096;
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a small save waits for the replicas, while it holds one of the session's query slots.
@@ -105,7 +105,7 @@ impl QueryingDrone {
         self.with_store(verdict, keys).await.map_err(failed)
     }
 
-    /// Claims the store in `epoch`. Any drone may claim epoch 1; a later epoch needs a take-over job.
+    /// Claims the store for this cluster. Any drone may claim `epoch` 1; a later one needs a take-over job.
     async fn own(&self, epoch: u64) -> Result<(), FilesFailure> {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
         if point.view.owned_files_store(&self.store).map_err(failed)?.is_some_and(|it| it.epoch == epoch) {
@@ -126,7 +126,7 @@ impl QueryingDrone {
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // A machine that missed a move briefly still has the old store. Keep new keys out of that store.
+        // After the cluster moves to another store, a drone may briefly use the old one. Keep new keys out.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {
@@ -134,7 +134,7 @@ impl QueryingDrone {
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
         }
-        // Drones must not open a template's code, or after a take-over any of them could become its home.
+        // Drones must not open a template's code: after a store take-over, any of them could become its home.
         if key.namespace == CODE_NAMESPACE
             && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
         {
@@ -167,7 +167,7 @@ impl QueryingDrone {
     }
 
     async fn with_store(&self, verdict: Verdict, mut keys: Vec<KeyFiles>) -> Result<FilesReply, Failure> {
-        // Hide other drones' data ids, with which this drone could impersonate a key's home.
+        // Hide other drones' data ids, with which this drone could pose as the one that has a key's files.
         let homes = keys.iter_mut().filter_map(|it| it.record.home.as_mut());
         homes.filter(|home| home.data_id != self.data_id).for_each(|home| home.data_id.clear());
         let cluster_id = self.app.cluster().await?.cluster_id.clone();
@@ -256,7 +256,7 @@ impl QueryingDrone {
                 "a key goes on without the unsaved files of a lost drone"
             );
         }
-        // The reply's epoch is read from this replica, so wait for the entry if that epoch may be stale.
+        // The reply has the store's ownership epoch from this replica, so catch up if that may be stale.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if *verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(&answer).await?;

@@ -1,4 +1,4 @@
-//! Replaces a key's files for an operator, under a lock whose token invalidates every working copy.
+//! Replaces a key's files for an operator, under a lock whose fencing token invalidates all drones' copies.
 
 use super::confirmed;
 use super::jobs::{StoreDrones, suggest};
@@ -126,7 +126,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
     }
 }
 
-/// Notifies the home drone that its working copy is stale. Best effort: it would also find out later.
+/// Tells the key's home drone that its copy of the files is stale. Best effort: it would find out later.
 pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, &drone, FilesJob::Look { key: key.clone() });
@@ -185,13 +185,13 @@ pub async fn by_drone(
     unless_committed(app, key, token, done.map(drop)).await?;
     tell_home(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
-        // Notify all drones of the store: any of them may have a cache or a set-aside working copy.
+        // Notify all drones of the store: any of them may have a cached or leftover copy of the old files.
         store_drones.suggest_to_all(app, &FilesJob::Look { key: key.clone() });
     }
     Ok(())
 }
 
-/// Commits a save that the operator uploaded as the new head, and releases the lock.
+/// Commits a save that the operator uploaded as the key's latest, and releases the key's lock.
 pub async fn commit(
     app: &App,
     key: &KeyConfig,
@@ -222,8 +222,8 @@ pub async fn commit(
     }
 }
 
-/// Adds the data ids in `awaited` to the drones that may bring unsaved files from before a take-over. Drops
-/// previously awaited ids that belong to no drone.
+/// Records the drones (`awaited`, by data id) that may still upload unsaved files from before this cluster
+/// took the store over. Drops previously awaited ids that belong to no drone.
 pub async fn await_files(
     app: &App,
     store: &str,

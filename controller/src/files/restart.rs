@@ -1,7 +1,7 @@
 //! Restores a running key's files. Starts are paused from before the termination until the commit, or until
 //! a caller that uploads the save has the key's lock.
 //!
-//! The pause is in the log and expires unless this task renews it, so a crash leaves nothing blocked.
+//! The pause of starts is replicated, and expires unless this task renews it, so a crash blocks nothing.
 
 use super::checkpoints::{check_template, propose};
 use super::choice::SaveChoice;
@@ -76,7 +76,7 @@ pub async fn reserve_running(
     let (url, epoch) = store;
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     if record.is_none_or(|record| record.store != url) {
-        // A pause is stored in the key's files record, which does not exist in this store.
+        // Stop the key without pausing its starts, since this store has no files record to hold the pause.
         stop_for_caller(app, caller, key, None, hung_up).await?;
         return reserve(app, key, url, epoch).await;
     }
@@ -107,7 +107,7 @@ async fn while_paused<T>(
     let renewals = async {
         loop {
             sleep(RENEW_INTERVAL).await;
-            // Ignore a failed renewal: if the pause has ended, commands that need it are refused.
+            // Ignore a failed renewal: if the pause of starts has ended, commands that need it are refused.
             let _ = propose(app, key, store, CheckpointAction::RenewPause(token)).await;
         }
     };
@@ -118,7 +118,7 @@ async fn while_paused<T>(
 }
 
 async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
-    // Ignore a failure, since the pause expires anyway.
+    // Ignore a failure, since the pause of the key's starts expires anyway.
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
@@ -141,7 +141,7 @@ fn not_restored(why: &str) -> Failure {
     Failure::new(ApiErrorKind::ChangeUnsafe, format!("nothing was restored: {why}"))
 }
 
-/// Terminates the key's backend, and waits until the key is free and saved. `token` is the pause's.
+/// Terminates the key's backend, and waits until the key is free and saved. `token` is from [`pause`].
 async fn stop(app: &App, caller: &Caller, key: &KeyConfig, token: Option<u64>) -> Result<(), Failure> {
     let deadline = Instant::now() + STOP_DEADLINE;
     let mut terminated = None;

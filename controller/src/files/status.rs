@@ -14,7 +14,7 @@ use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum open records read by a health check or scrape, and maximum unsaved keys counted per drone.
+/// Maximum records of open files read by a health check or scrape, and of unsaved keys counted per drone.
 const COUNTED_MAX: usize = 50_000;
 /// Advice for a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
@@ -32,7 +32,7 @@ pub fn held_by<R: ReadState>(
     }
 }
 
-/// Returns the state of an open record's home drone, or `None` while its backend still holds the key.
+/// Returns the state of the drone that has the key's files open, or `None` while its backend holds the key.
 fn ended_at<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -76,7 +76,7 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // After a take-over, the built-in store may have newer saves than the record until the key's next start.
+    // A built-in store taken over from another cluster may have unrecorded saves until the key's next start.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
@@ -106,7 +106,7 @@ pub fn info<R: ReadState>(
     })
 }
 
-/// Returns a warning if the files are large enough to be watched but their home lacks inotify watches.
+/// Warns if a key has so many files that its saves need inotify watches, and its drone is short of them.
 fn scanned_in_stops<R: ReadState>(
     view: &View<R>,
     record: &FilesRecord,
@@ -161,7 +161,7 @@ pub fn why_unavailable<R: ReadState>(
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
 }
 
-/// Calls `each` for the keys whose home reports a problem or is lost, unless an operator declared it lost.
+/// Calls `each` for keys whose files are on a drone that reports a problem, or is lost but not declared so.
 pub fn each_with_save_problem<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -179,8 +179,8 @@ pub fn each_with_save_problem<R: ReadState>(
     Ok(())
 }
 
-/// Returns true if a key from [`each_with_save_problem`] has failing saves or cannot start without its lost
-/// home. Any other key can resume from its last save.
+/// Returns true if a key from [`each_with_save_problem`] has failing saves, or cannot start without the lost
+/// drone that has its files. Any other key can resume from its last save.
 pub fn needs_operator<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -230,8 +230,8 @@ pub fn store_drones<R: ReadState>(
     Ok(found)
 }
 
-/// Returns the data ids that a take-over waits for: all drones of `store` that are not declared lost. Leaves
-/// room for one more id within the limit.
+/// Returns the data ids of the drones that may bring unsaved files after a take-over of `store`: all of its
+/// drones that are not declared lost. Leaves room for one more id within the limit.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_drone_heard(0, |_, drone| {

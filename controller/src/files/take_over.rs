@@ -1,4 +1,4 @@
-//! Takes the built-in store over, which the controllers do without a drone.
+//! Makes this cluster the owner of the built-in store for files, as after a restore. It needs no drone.
 
 use super::confirmed;
 use super::jobs::JOBS_DEADLINE;
@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 
 /// How long one request waits for the take-over, which continues in the background.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(5);
-/// How long a plan waits for one drone's uploads, in case its disk hangs.
+/// How long preparing a take-over waits for one drone to upload its files, in case its disk hangs.
 const RESCUE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Starts or joins the take-over. Fails with `ChangeInProgress` if it outlasts the request.
@@ -34,7 +34,7 @@ pub async fn take_over(app: &App, accepts_loss: bool) -> Result<(), Failure> {
     begin_or_join(app, &app.take_over, |progress| run(app.clone(), accepts_loss, progress).boxed()).await
 }
 
-/// Gathers each key's newest save, and reports the losses of a take-over. Poll it like [`take_over`].
+/// Gathers each key's newest save, and reports what a take-over would lose. Poll it like [`take_over`].
 pub async fn prepare(app: &App) -> Result<TakeOverPlan, Failure> {
     begin_or_join(app, &app.take_over_plan, |progress| plan(app.clone(), progress).boxed()).await
 }
@@ -51,7 +51,7 @@ async fn begin_or_join<T: Clone + Send + Sync + 'static>(
         let result = task.map(|result| result.ok().flatten().unwrap_or_else(|| Err(Failure::stopping())));
         TakeOverTask { handle, progress, result: result.boxed().shared() }
     };
-    // Discard a finished task's result, which may predate the return of other machines.
+    // Discard a finished task's result, since machines that were down may have returned since.
     slot.lock().take_if(|task| task.handle.is_finished());
     let task = slot.lock().get_or_insert_with(begin).clone();
     timeout(REQUEST_DEADLINE, task.result).await.unwrap_or_else(|_| {
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// Records the store's epoch if it exceeds `recorded`, which happens after an interrupted move.
+/// Records the store's ownership epoch if it exceeds `recorded`, as after an interrupted move of stores.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

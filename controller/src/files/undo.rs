@@ -1,5 +1,5 @@
-//! Rolls back the files of a key whose new version never became ready, by a restore job on a drone. `apply`
-//! rechecks that the rollback is due, so a late or duplicate job is harmless.
+//! Rolls back a key's files after a new template version never became ready, by a restore job on a drone.
+//! `apply` rechecks that the rollback is due, so a late or duplicate job is harmless.
 
 use super::jobs::StoreDrones;
 use super::replace::tell_home;

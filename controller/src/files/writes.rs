@@ -19,7 +19,7 @@ use holdfast_tables::StateError;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How often a waiting request polls the state, since a held key's commits send no wakeup.
+/// How often a request that waits for a save polls the state, since a running key's saves send no wakeup.
 const POLL: Duration = Duration::from_millis(50);
 const BACKOFF: Backoff = Backoff::from_ms(10, 500);
 
@@ -41,8 +41,7 @@ pub fn save_token(backend: &BackendRecord) -> Option<u64> {
     matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token)
 }
 
-/// Waits until all of the backend's writes so far are in a committed save. Returns false on timeout or loss.
-/// `cluster` is the proxy's cluster.
+/// Waits until the backend's writes so far are saved. False on timeout or loss. `cluster` is the proxy's.
 pub async fn are_saved(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, Failure> {
     let within = Duration::from_millis(request.timeout_ms.min(SAVE_TIMEOUT_MS_MAX));
     timeout(within, wait(app, cluster, request)).await.unwrap_or(Ok(false))
@@ -109,7 +108,7 @@ fn next_move(
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
-        // The key is free and its home is gone. Fail now, before a later start records the loss.
+        // The key is free and the drone with its files is gone. Fail before a later start records the loss.
         Writes::AtHome { token }
             if held_by(&view, key, now_ms)? != Some(token)
                 && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>

@@ -1,5 +1,5 @@
-//! One controller's findings on its proxies' visitors and on the leader's clock. They stay in memory, and the other
-//! members fetch them as JSON for their verdicts.
+//! One controller's findings about requests that its proxies fail to deliver, and about the leader's clock.
+//! They stay in memory, and the other members fetch them as JSON for their health checks.
 
 use holdfast_api::certificates_socket::CertificateReport;
 use holdfast_api::delivery::BlockedPath;
@@ -18,7 +18,7 @@ pub struct FailedVisits {
     pub keys: Vec<FailingKey>,
     /// Visit counts by template name, which is empty for keys without a template.
     pub templates: BTreeMap<String, TemplateVisits>,
-    /// Paths on which both visitors' requests and the proxy's own test fail.
+    /// Proxy-to-drone network paths on which both visitors' requests and the proxy's own test fail.
     pub blocked: Vec<BlockedPath>,
     #[serde(default)]
     pub proxies: Vec<ProxyTls>,
@@ -26,7 +26,6 @@ pub struct FailedVisits {
     pub leader_clock: Option<LeaderClockRate>,
 }
 
-/// The certificate status of one proxy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ProxyTls {
     pub cluster: String,

@@ -22,7 +22,7 @@ struct Received {
     reports: HashMap<String, (u64, MachineReport)>,
     /// Since when this controller has been able to receive reports.
     since_ms: Option<u64>,
-    /// Number of machines at the last survey.
+    /// Number of joined machines at the last health check.
     machines: usize,
 }
 
@@ -37,7 +37,7 @@ impl Received {
 }
 
 impl MachineReports {
-    /// Starts expecting reports. Called after this controller catches up, and after each pause of writes.
+    /// Starts expecting machines' reports. Called after this controller catches up, and after each outage.
     pub fn begin(&self, now_ms: u64) {
         self.0.lock().since_ms = Some(now_ms);
     }

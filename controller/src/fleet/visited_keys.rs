@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 /// How long a visit is remembered. Proxies report a failure for the same time.
 const KEEP_FOR: Duration = Duration::from_mins(5);
-/// How long a visit to an outdated version is remembered. Short, so that it cannot hide a bad deploy.
+/// How long a visit to an outdated template version is remembered. Short, so that it hides no bad deploy.
 const KEEP_OUTDATED_FOR: Duration = Duration::from_secs(30);
 /// Maximum keys tracked per template. More would not change the health verdict.
 const KEYS_MAX: usize = 256;

@@ -33,7 +33,7 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
 }
 
 /// Reports failed and overdue backups. An unscheduled target may be a one-off or a typo, so its failure is a
-/// problem only after a success, and its age only if it keeps generations.
+/// problem only after a success, and its age only if it has a retention period.
 pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
     let mut problems = Vec::new();
     let mut notes = Vec::new();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Slower reads are discarded, which limits the error to 4 % over the shortest span of 8 s.
+/// Slower reads of the leader's time are discarded, which limits the rate error to 4 % over 8 s.
 const READ_MAX: Duration = Duration::from_millis(320);
 
 /// Measures the clock of one leader at a time.
@@ -58,7 +58,7 @@ pub async fn measure_leader(app: App) {
     }
 }
 
-/// Reports wrong clock rates. Blames the leader if several followers measure it, all as wrong.
+/// Reports wrong clock rates. Blames the leader if several followers measured its clock and all disagree.
 pub fn judge(rates: impl IntoIterator<Item = LeaderClockRate>) -> Health {
     let (mut wrong, tolerable): (Vec<_>, Vec<_>) = rates.into_iter().partition(|it| it.ppm.abs() > FAULT_PPM);
     wrong.sort();

@@ -91,7 +91,7 @@ pub fn drone_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String
         .or_else(|| drone.offers_only_loopback().then(|| loopback.to_owned()))
 }
 
-/// Describes the workloads for which the drone is demoted.
+/// Describes the workloads for which the drone is demoted, and so ranks lower in placement.
 pub fn demotions(drone: &DroneRecord) -> Vec<String> {
     let each = drone.scheduling().demotions.iter().map(|demotion| match demotion.namespace.as_str() {
         "" => demotion.workload.to_string(),

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Consecutive failures after which a key is reported.
 const FAILURES_MIN: u32 = 3;
-/// A kept key counts as down once its start is overdue by this long.
+/// A key that should be kept running counts as down once its start is overdue by this long.
 const FREE_MS_MAX: u64 = 10_000;
 /// Like [`FREE_MS_MAX`], for a key started by its alarm. Longer, since many alarms can be due at once.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
@@ -29,12 +29,12 @@ const ALARM_FREE_MS_MAX: u64 = 60_000;
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key counts as down once its backend has been starting or terminating for this long.
 const CHANGING_MS_MAX: u64 = 60_000;
-/// How long a failed trial is noted, unless another version is stored.
+/// How long the health check mentions a template version that failed its trial, unless another is stored.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Maximum running backends whose versions are checked, split evenly among the drones.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
-/// Maximum kept keys checked. Only due alarms can push the count beyond the limit on key rules.
+/// Maximum kept-running keys checked. Only keys with due alarms can take the count past [`KEY_RULES_MAX`].
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
@@ -46,25 +46,25 @@ pub struct Fleet {
     pub templates: Vec<TemplateNeeds>,
     pub down: KeySample,
     pub crashing: KeySample,
-    /// Number of suspended kept keys.
+    /// Number of keys that should be kept running, but are suspended.
     pub suspended: u64,
     /// Whether kept keys beyond [`CHECKED_KEYS_MAX`] were left out.
     pub has_unchecked_keys: bool,
-    /// Time left in the quarantine after a restore.
+    /// Time left in which no key can be acquired, after a restore from a backup.
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
     pub trials: Vec<(String, u64)>,
-    /// Newest versions that have failed their trials, perhaps long after their deploys have returned.
+    /// Templates' newest versions that failed their trial, perhaps long after the deploy command returned.
     pub failed_trials: Vec<FailedVersion>,
-    /// Current versions that have had no trial, and whose starts have all failed.
+    /// Templates' current versions that were released without a trial, and whose starts have all failed.
     pub failing_versions: Vec<FailedVersion>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
     /// The URLs of stores that contain data.
     pub filled_stores: Vec<String>,
-    /// The names of drones that have not brought their unsaved files in time after a take-over.
+    /// The names of drones that are late uploading their unsaved files after this cluster took a store over.
     pub late_drones: Vec<String>,
-    /// Number of awaited data directories that belong to no drone.
+    /// Number of data directories whose unsaved files a store take-over awaits, but that no drone has.
     pub replaced_homes: usize,
     /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
@@ -73,7 +73,7 @@ pub struct Fleet {
     pub overdue_alarms: KeySample,
     /// By template: the keys that keep another version than the current one.
     pub pinned: BTreeMap<String, KeySample>,
-    /// By template: the keys that a deploy of its current version would restart.
+    /// By template: the running keys with an older version, which a deploy would restart.
     pub outdated: BTreeMap<String, KeySample>,
 }
 
@@ -95,7 +95,7 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
     pub needs_isolation: bool,
     pub code_store: Option<String>,
-    /// Whether a take-over rolled the store back to before the template's code was uploaded.
+    /// Whether taking over the store for files rolled it back to before the template's code was uploaded.
     pub has_lost_code: bool,
     pub kind: Option<BackendKind>,
 }
@@ -108,7 +108,7 @@ pub struct KeySample {
 }
 
 impl KeySample {
-    /// Joins the examples, followed by "and N more".
+    /// Joins the example keys, followed by "and N more".
     pub fn listed(&self) -> String {
         let more = self.count - self.examples.len() as u64;
         self.examples.join(", ") + &if more > 0 { format!(", and {more} more") } else { String::new() }
@@ -222,7 +222,7 @@ impl Fleet {
         for ((name, version), keys) in running {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
-            // Skip copies of the current version, and templates whose trial a deploy would cancel.
+            // Skip versions identical to the current one, and templates whose trial a deploy would cancel.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {

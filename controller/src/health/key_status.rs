@@ -87,7 +87,7 @@ fn why_free<R: ReadState>(
         });
     }
     let is_kept = rules.keep.is_some();
-    // A key that is not kept will most likely be started from the same template as last time.
+    // A key without a keep-running rule will most likely be started from the same template as last time.
     let (template, tag) = match rules.keep {
         Some(keep) => (Some(keep.template), keep.tag),
         None => {

@@ -29,7 +29,7 @@ pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<
             KeyChange::LockEnded { holder, ttl_ms, acquired_at_ms, end } => {
                 (holder, *ttl_ms, *acquired_at_ms, *end)
             }
-            // This ends a backend, or a lock below format level 7. The acquisition event tells which.
+            // These end a backend's hold or, below format level 7, a lock's. The acquisition tells which.
             KeyChange::Released | KeyChange::Expired => {
                 let first = events.iter().rfind(|other| other.token == event.token)?;
                 let KeyChange::Acquired { holder: KeyHolder::Program { name, expiry_ms }, .. } =
@@ -99,11 +99,11 @@ impl Outages {
     pub fn new(list: &LeaderChanges, clock: WallClockRecord, now: WallTime) -> Self {
         let ago = |age_ms: u64| now.wall_ms().saturating_sub(age_ms);
         let pauses = list.pauses.iter().map(|it| (it.ended_at, it.length_ms));
-        // Include elections too short to be listed as pauses, since they can still expire a short ttl.
+        // Include elections too short to be listed as outages, since they can still expire a short ttl.
         let elections = list.changes.iter().filter(|it| it.without_leader_ms < PAUSE_MS_MIN);
         let elections = elections.map(|it| (ago(it.age_ms), it.without_leader_ms));
         let spans = pauses.chain(elections).map(|(end, length)| end.saturating_sub(length)..end).collect();
-        // The list is complete only since its oldest entry: this controller's start, or a truncation.
+        // Leader changes are known only since the oldest entry: this controller's start, or a truncation.
         let started_ms = ago(list.changes.last().map_or(0, |oldest| oldest.age_ms));
         let dropped_ms = list.pauses.get(write_pauses::KEPT_MAX - 1).map_or(0, |oldest| oldest.ended_at);
         Self { spans, complete_since_ms: started_ms.max(dropped_ms), clock }

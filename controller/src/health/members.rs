@@ -194,7 +194,7 @@ impl Members {
         }
         let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
-        // Ignore views without round trips: a controller that measures them has at least its own.
+        // Skip controllers that report no round-trip times: one that measures them has at least its own.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {
@@ -238,7 +238,6 @@ fn reaches(from: &ClusterInfo, id: u64) -> bool {
     from.round_trips.iter().any(|trip| trip.member == id)
 }
 
-/// Formats `ids` as `member 2` or `members 2, 3`.
 fn named(ids: &[u64]) -> String {
     let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
     format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })

@@ -80,7 +80,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // Hide a superseded cluster's other problems: it would wrongly advise removing the restored machines.
+    // If a restored cluster has replaced this one, hide problems that advise removing its machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))

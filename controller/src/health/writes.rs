@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Writes count as failing after this long without a success. Even an idle cluster writes each second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// How long a pause stays noted: long enough to see Friday night's pause on Monday.
+/// How long a write outage stays in the health report: long enough to see Friday night's on Monday.
 const PAUSE_NOTED_MS: u64 = 3 * holdfast_tables::DAY_MS;
 
 /// Returns a problem if `silence`, the time since the last successful write, is too long.

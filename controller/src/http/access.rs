@@ -53,7 +53,6 @@ const TARGET_BYTES_MAX: usize = 8 * 1024;
 const UNKNOWN_OUTCOME: &str = "unknown: the connection ended before the response";
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// The state of the authorisation middleware.
 struct Guard {
     paces: Paces,
     own: OwnOrigins,
@@ -80,7 +79,7 @@ enum Rule {
     Bootstrap(Option<PathBuf>),
 }
 
-/// Paces and authorises requests, and lets any origin read responses from `/pub`. `app` is set if a replica runs.
+/// Throttles and authorises requests, and allows CORS for `/pub`. `app` is set if a replica runs.
 pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app: Option<&App>) -> Router {
     let rule = match (&settings.access, app) {
         (Access::Open, _) => Rule::Open,
@@ -107,7 +106,7 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
     paths.layer(from_fn(move |request, next| admitted(guard.clone(), request, next)))
 }
 
-/// Adds pacing and CORS for `/pub` to `paths`, without any authorisation.
+/// Adds throttling, and CORS for `/pub`, to `paths`, without any authorisation.
 pub fn open(paths: Router) -> Router {
     let paces = Arc::new(Paces::of_this_runtime());
     paths.layer(from_fn(move |request: Request, next: Next| {
@@ -356,7 +355,7 @@ async fn authorise<'a>(
     }
     // An object's PUT needs no JSON content type, since browsers always preflight a PUT.
     let is_object = request.method == Method::PUT && is_object_path(path);
-    // The bulk content type also forces a preflight, so it is safe from cross-site requests.
+    // An exec command's binary input is allowed too: its content type also forces a CORS preflight.
     let is_bulk = endpoint.is_some_and(|endpoint| endpoint.path == exec::INPUT_PATH)
         && request.headers.get(CONTENT_TYPE).is_some_and(|declared| declared == bulk::MEDIA_TYPE);
     if has_body && !is_object && !is_bulk {
@@ -391,7 +390,6 @@ async fn ask(
     }
 }
 
-/// Builds the headers to send to the `--forward-auth` service.
 fn forwarded(headers: &HeaderMap, path: &str) -> HeaderMap {
     let is_reserved = |name: &HeaderName| {
         // Ignore punctuation, since CGI and WSGI treat `x_original_path` as the same header.

@@ -36,7 +36,7 @@ const LARGE_BODIES_MAX: usize = 256;
 /// Process-wide limit on large bodies being received, which bounds their memory.
 static LARGE_BODIES: LazyLock<Slots> =
     LazyLock::new(|| Slots::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
-/// One access token gets half of the slots, so that its stalled uploads cannot block others' lock renewals.
+/// One access token gets half of the large-body slots, so that its stalled uploads cannot block others.
 static LARGE_BODIES_OF_A_TOKEN: LazyLock<ClientLimit> =
     LazyLock::new(|| ClientLimit::new(LARGE_BODIES_MAX / 2, ("large bodies arriving", "fixed")));
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,8 +60,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     }
 }
 
-/// Identifies the client for per-client limits: by access token, or else by address. Clients behind a reverse
-/// proxy share one address.
+/// Identifies the client for per-client limits: by access token, or else by IP address, even a proxy's.
 pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {

@@ -53,7 +53,6 @@ pub fn unknown_machine() -> Failure {
     )
 }
 
-/// Extracts the secret from the request's `Authorization: Bearer` header.
 fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
     let mut given = headers.get_all(AUTHORIZATION).iter();
     let (Some(value), None) = (given.next(), given.next()) else { return Err(NO_TOKEN) };
@@ -82,7 +81,7 @@ impl KnownTokens {
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
         let digest = access_secrets::digest(bearer(headers)?);
         match users {
-            // Skip the catch-up, so that operators see the members and drones find the leader in an outage.
+            // Accept stale tokens here, so that members and the leader can be looked up in an outage.
             Users::All => {}
             _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
             _ => self.catch_up(TRUSTED_FOR).await?,

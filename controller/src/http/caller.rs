@@ -30,7 +30,7 @@ pub struct AccessToken {
     pub grant: AccessGrant,
     /// The only templates that the token may use, if it is restricted.
     pub templates: Option<Vec<String>>,
-    /// Whether the token is a tenant's without `templates`, at a format level that requires grants.
+    /// Whether the token has a namespace but no `templates`, and may use only templates shared with it.
     pub needs_grants: bool,
 }
 
@@ -74,7 +74,6 @@ impl Caller {
         Self { hides_secrets: true, ..Self::default() }
     }
 
-    /// Returns the caller's name for the audit log.
     pub fn name(&self) -> Option<&str> {
         let machine = || self.machine.as_ref().map(|machine| machine.name.as_str());
         self.token().map(|token| token.name.as_str()).or_else(machine)
@@ -102,7 +101,7 @@ impl Caller {
         self.token().is_some_and(|token| token.needs_grants)
     }
 
-    /// Returns true if the caller can see `template`. A tenant needs a grant by its token or by namespace.
+    /// Returns true if the caller can see `template`. A tenant needs a grant, in its token or the template.
     pub fn sees(&self, template: &Template) -> bool {
         self.namespace().is_none_or(|own| template.serves(own))
             && (template.namespaces.is_some() || !self.needs_grants())
@@ -132,12 +131,10 @@ impl Caller {
         }
     }
 
-    /// Returns the namespace that the caller is restricted to, if any.
     pub fn namespace(&self) -> Option<&str> {
         self.token()?.grant.namespace.as_deref()
     }
 
-    /// Returns the templates that the caller is restricted to, if any.
     pub fn templates(&self) -> Option<&[String]> {
         self.token()?.templates.as_deref()
     }

@@ -10,25 +10,25 @@ use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
 /// The roles that may use an endpoint. Administrators may use every endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Users {
-    /// Every role. Such endpoints show only the members and their health, for finding the leader.
+    /// Allows every role. Such endpoints show only the members and their health, for finding the leader.
     All,
-    /// The roles `read` and `connect`. The handler limits a [`super::caller::Caller`] to its namespace.
+    /// Allows the roles `read` and `connect`. The handler enforces the token's namespace.
     Readers,
-    /// Like [`Self::Readers`], but not for tokens of one namespace, since the data is cluster-wide.
+    /// Allows `read`, and `connect` tokens without a namespace, since the data is cluster-wide.
     ReadersOfAll,
-    /// The role `connect`. The handler enforces the token's namespace.
+    /// Allows the role `connect`. The handler enforces the token's namespace.
     Connectors,
-    /// As [`Self::Connectors`], but checked and audited as administrators are.
+    /// Allows the role `connect`. Requests are audited, and their tokens checked with the leader.
     AuditedConnectors,
-    /// As [`Self::Readers`], and the role `lock`, to which the handler shows no backend.
+    /// Allows the roles `read`, `connect` and `lock`. The handler hides backends from `lock`.
     LockReaders,
-    /// As [`Self::Connectors`], and the role `lock`.
+    /// Allows the roles `connect` and `lock`. The handler enforces the token's namespace.
     Lockers,
-    /// As [`Self::AuditedConnectors`], and the role `lock`, for which the handler ends no backend.
+    /// Allows the roles `connect` and `lock`, and audits requests. `lock` cannot end a backend.
     AuditedLockers,
     Drones,
     Proxies,
-    /// Administrators only. Their requests are written to the audit log.
+    /// Allows only administrators. Their requests are written to the audit log.
     Admins,
 }
 
@@ -81,8 +81,8 @@ pub struct Endpoint {
     pub path: &'static str,
     pub users: Users,
     pub parameters: Parameters,
-    /// Whether the handler enforces a token's `templates`. If not, restricted tokens are refused, except at
-    /// endpoints for [`Users::All`].
+    /// Whether the handler enforces a token's `templates`. If not, tokens restricted to templates are
+    /// refused, except at endpoints for [`Users::All`].
     pub checks_templates: bool,
 }
 

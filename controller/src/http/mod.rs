@@ -50,7 +50,7 @@ fn name_leader(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
     if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
         response.headers_mut().insert(LEADER_HEADER, value);
-        // Send at least 1, since clients use 0 for an empty member list. Index 1 is a blank entry.
+        // Send at least 1, since clients use 0 for "no members known". Log index 1 changes no membership.
         let members = HeaderValue::from(app.store.membership_index().max(1));
         response.headers_mut().insert(MEMBERS_HEADER, members);
     }

@@ -27,7 +27,6 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 
 pub const JSON: &str = "application/json";
-/// Name of the OpenAPI security scheme.
 pub const ACCESS_TOKEN: &str = "accessToken";
 
 pub const UPDATED: &str = "`updated` indicates whether anything changed.";
@@ -57,7 +56,6 @@ pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
 
 type NamedSchemas = Vec<(String, RefOr<Schema>)>;
 
-/// Returns the schema of `T` and all schemas that it references.
 pub fn schemas_of<T: ToSchema>() -> NamedSchemas {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);
@@ -79,7 +77,6 @@ pub fn object_with(field: &str, schema: ObjectBuilder) -> ObjectBuilder {
     of_type(Type::Object).property(field, schema).required(field)
 }
 
-/// The description of one endpoint: an HTTP method on a path.
 pub struct Operation {
     method: Method,
     path: &'static str,

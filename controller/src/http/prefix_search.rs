@@ -9,7 +9,7 @@ use holdfast_keys::{KeyReads, NamedKey};
 use holdfast_state::files::FileReads;
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
-/// Maximum short scans for one page. The next page continues from its cursor.
+/// Maximum table scans for one page of a prefix search. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;
 const ROWS_PER_SCAN: usize = 40;
 /// The `limit` at which [`View::keys`] reads [`ROWS_PER_SCAN`] rows.

@@ -52,7 +52,6 @@ pub fn log_answer(
     }
 }
 
-/// The request's `x-request-id`, if any.
 pub struct RequestId(pub Option<String>);
 
 impl<S: Sync> FromRequestParts<S> for RequestId {

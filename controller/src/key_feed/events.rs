@@ -10,7 +10,6 @@ pub enum FeedEvent {
 }
 
 impl FeedEvent {
-    /// Returns the namespace and name of the event's key.
     pub fn key(&self) -> (&str, &str) {
         match self {
             Self::Key(KeyEvent { namespace, name, .. })

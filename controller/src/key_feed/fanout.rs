@@ -30,7 +30,7 @@ impl KeyFilter {
 
 struct Cursor {
     prefix: String,
-    /// Number of the next event to scan.
+    /// Sequence number of the next event that this reader scans.
     next: u64,
     /// If false, no event from `next` to the end of the ring matches.
     is_due: bool,
@@ -50,7 +50,7 @@ impl Cursor {
 
 #[derive(Default)]
 struct Ring {
-    /// Number of the first of `events`.
+    /// Sequence number of the oldest event in `events`.
     first: u64,
     events: VecDeque<Arc<FeedEvent>>,
     /// The readers' cursors, by their filter's namespace and then by reader id.
@@ -78,7 +78,7 @@ impl Fanout {
         !self.0.lock().cursors.is_empty()
     }
 
-    /// Appends `events`, keeps the last `capacity`, and wakes matching readers. Returns the wakeups saved.
+    /// Appends `events`, keeps the last `capacity`, and wakes readers. Returns how many wakeups it avoided.
     pub fn push(&self, events: Vec<FeedEvent>, capacity: usize) -> usize {
         let mut ring = self.0.lock();
         let start = ring.end();

@@ -109,8 +109,8 @@ impl KeyFeed {
                     saved +=
                         self.events.push(records.into_iter().map(key_event).collect(), capacity as usize);
                 }
-                // The feed is too far behind, as after a snapshot. Skip to the last half ring, which serves
-                // watches resuming after a failover and is not about to be overwritten.
+                // The feed is too far behind, as after a snapshot. Refill only half of the ring buffer: that
+                // serves watches resuming after a failover, and is not about to be overwritten.
                 None => {
                     let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
                     self.events.skip_to(recent.max(next + 1));

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long the first member waits before its init, so that an existing cluster that has outlived all listed
-/// disks has time to dial this address.
+/// How long the first member waits before `cluster init`. If a cluster already exists although all listed
+/// members have empty disks, it has this time to dial this address.
 const LISTEN_FIRST: Duration = Duration::from_secs(2);
 /// Timeout of one read or membership change.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// On the first member, runs the init once all members wait. The caller drops it on becoming a member.
+/// On the lowest-id member, runs `cluster init` once all members wait. Dropped on becoming a member.
 pub async fn form(waiting: &Waiting, settings: &Settings) -> ! {
     if let Some(members) = settings.expected.led_members()
         && let Err(why) = repeat_init(waiting, settings, members).await

@@ -17,7 +17,7 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;
-    // An added process stops asking at once, so an unchanged member belongs to another disk.
+    // A controller stops asking once added, so if this id was already a member, it is another disk's.
     if request.id.is_some() && !added.updated {
         return Err(format!(
             "member {} exists: if its disk was replaced, remove it, and give a new --id or none",

@@ -140,7 +140,7 @@ pub fn run_program() -> ExitCode {
     if !certificates.is_empty() {
         runtime.spawn(holdfast_tls::keep_fresh(certificates));
     }
-    // Share one signal listener between both phases, so that no signal is missed in between.
+    // Share one signal listener between serving and waiting for the disk, so that no signal is missed.
     let stop = stop().shared();
     let started = Instant::now();
     let served = runtime.block_on(serve(settings.clone(), stop.clone()));

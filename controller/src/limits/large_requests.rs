@@ -1,7 +1,6 @@
 //! Throttles requests with large bodies to half of one thread in total.
 //!
-//! Parsing the largest body takes milliseconds. With hundreds of them in tokio's run queue, a drone's session would wait for
-//! seconds at every step.
+//! Parsing a large body takes milliseconds, so hundreds of them would stall drones' sessions for seconds.
 
 use super::transfers::is_object_path;
 use axum::body::{Body, HttpBody};
@@ -20,12 +19,12 @@ use tokio::time::Instant;
 const SMALL_BYTES_MAX: usize = 8 * 1024;
 /// Largest batch that is parsed without throttling. Batches are also [paced](super::pace) by size.
 const SMALL_BATCH_BYTES_MAX: usize = 64 * 1024;
-/// A poll that takes at least this long is followed by a pause of the same length.
+/// If one poll of a large request takes at least this long, a pause of the same length follows.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Longest pause. A slower poll was held up by something else, such as a stalled disk.
+/// Longest pause after a poll of a large request. A slower poll had another cause, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
-/// A separate permit for lock renewal rounds, so that a flood of other requests cannot expire locks.
+/// A separate permit for batched lock renewals, so that a flood of other requests cannot expire locks.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
 /// Returns true if the request's body may be large enough to need [`take_turns`].
@@ -49,7 +48,7 @@ pub async fn take_turns<F: Future<Output = Response>>(
     in_turns(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
 }
 
-/// Counts a body's bytes, and yields once it proves large, so that it is not parsed without the permit.
+/// Counts a body's bytes. Yields once it proves large, so that parsing waits for the throttle's permit.
 fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());

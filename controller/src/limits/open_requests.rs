@@ -35,7 +35,7 @@ impl OpenRequests {
     }
 
     /// Returns the per-client limit: `configured`, scaled down if there are few connections. A client then
-    /// gets half of a kind's slots, or more if `configured` is that large a fraction.
+    /// gets half of the slots, or a larger share if `configured` exceeds half of [`OPEN_REQUESTS_MAX`].
     pub fn per_client(&self, configured: usize) -> usize {
         let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
         configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)

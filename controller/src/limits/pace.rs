@@ -30,7 +30,7 @@ impl Paces {
     }
 }
 
-/// Returns the index of the pace for `path`. The health check is not paced: it is cheap, and drones need it.
+/// Returns which throttle applies to `path`. The health check has none: it is cheap, and drones need it.
 fn kind(path: &str) -> Option<usize> {
     Some(match path {
         "/pub/health" => return None,

@@ -26,7 +26,7 @@ struct Queues<C> {
     joined: u64,
 }
 
-/// The FIFO queues of programs that wait for locks. `C` is a waiter's claim.
+/// The FIFO queues of programs that wait for locks. `C` is a waiter's request to acquire its lock.
 pub struct Turns<C = NextClaim>(Arc<Mutex<Queues<C>>>);
 
 impl<C> Default for Turns<C> {
@@ -49,7 +49,7 @@ pub struct Ticket<C = NextClaim> {
     moved_up: Arc<Notify>,
 }
 
-/// A relayed request for a member's [`Turns::count`].
+/// Asks another controller how many programs wait there for a lock: its [`Turns::count`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CountWaiters {
     pub waiters_of: Key,
@@ -72,8 +72,8 @@ impl<C> Turns<C> {
         Ticket { turns: self.clone(), key, rank, moved_up }
     }
 
-    /// Takes the first waiter's claim on the key that `command` releases. The waiter stays first, since the
-    /// release may free nothing.
+    /// If `command` releases a lock, takes the first waiter's request for it. The waiter stays first, since
+    /// the release may free nothing.
     pub fn next_claim(&self, command: &Command) -> Option<C> {
         let (Command::Unlock(held) | Command::GiveBackLock(held)) = command else { return None };
         self.with_queue(&held.namespace, &held.name, |queue| queue.values_mut().next()?.claim.take())
@@ -94,7 +94,7 @@ impl<C> Turns<C> {
 }
 
 impl<C> Ticket<C> {
-    /// Leaves a claim for [`Turns::next_claim`].
+    /// Stores this waiter's request for the lock, which [`Turns::next_claim`] takes on a release.
     pub fn offer(&self, claim: C) {
         let mut queues = self.turns.0.lock();
         if let Some(waiter) = queues.by_key.get_mut(&self.key).and_then(|queue| queue.get_mut(&self.rank)) {

@@ -71,7 +71,6 @@ async fn propose_entry(proposer: Proposer, pending: Vec<PendingCommand>) {
     answer(awaited, proposed.map(|answer| answer.outcome));
 }
 
-/// Sends each waiting session the outcome of its command.
 fn answer(awaited: Vec<oneshot::Sender<ProposeResult>>, outcome: ProposeResult) {
     let answers = match outcome {
         Ok(Outcome::Batch(all)) if all.len() == awaited.len() => all.into_iter().map(Ok).collect(),

@@ -12,7 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Entries in flight at which the pipeline is full: one is syncing while the other is being sent.
 const BUSY_ENTRIES: usize = 2;
-/// Longest wait for a full pipeline. With slow commits, more entries are therefore in flight.
+/// Longest wait for entries in flight before another is proposed anyway, so slow commits overlap more.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
 /// Maximum items per entry, unless one value has more. Larger entries would delay later ones; smaller ones
 /// would need two rounds of Raft to renew a thousand backends by name.

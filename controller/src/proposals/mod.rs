@@ -27,7 +27,6 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// Pause before retrying a proposal that failed at once. There is no event to wait for.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The proposer, and the collectors that batch commands for it.
 pub struct Proposals {
     pub proposer: Proposer,
     pub batcher: Batcher,

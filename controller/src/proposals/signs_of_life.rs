@@ -13,13 +13,13 @@ use tokio::sync::oneshot;
 
 /// How long a proxy's keep-alive waits to be batched.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
-/// Maximum keep-alive entries in flight, so that connects cannot flood the renewals' lane.
+/// Maximum keep-alive entries in flight, so that connects cannot flood the queue that lease renewals use.
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// Later heartbeats wait for `renew_ms` divided by this. The wait shortens a backend's first lease.
+/// Later heartbeats wait `renew_ms` divided by this to be batched, which shortens a backend's first lease.
 const WAITS_PER_RENEW: u64 = 100;
-/// Longest wait of a heartbeat. A drone keeps its name only while its heartbeats are recorded.
+/// Longest batching delay of a heartbeat. A drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The id of a backend in use, and an optional sender that is dropped once the use is recorded.

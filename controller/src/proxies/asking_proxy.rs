@@ -16,7 +16,7 @@ impl AskingProxy {
         is_same_cluster(&self.cluster, cluster)
     }
 
-    /// Returns true if the proxy supports backends with this save `mode`.
+    /// Returns true if the proxy can delay responses until files are saved, or `mode` does not need that.
     pub fn can_hold(&self, mode: SaveMode) -> bool {
         mode == SaveMode::Interval || self.holds_responses
     }

@@ -25,7 +25,7 @@ struct FeedPosition {
     cluster_id: String,
     /// The last revision sent, or `None` if the proxy needs a full listing.
     revision: Option<u64>,
-    /// The last update sent, without its names.
+    /// The last update sent, without its list of certificates.
     last: Option<CertificateUpdate>,
 }
 

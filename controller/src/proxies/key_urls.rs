@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Timeout of a lookup, so that nothing starts for departed clients. Proxies repeat lookups every 5 s.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
-/// Longest back-off of a key that requests wait through instead of failing.
+/// Requests wait out a failing key's restart delay if it is at most this long, and otherwise fail.
 const BACK_OFF_AWAITED_MS_MAX: u64 = 2_000;
 /// Maximum backend starts that one lookup waits for.
 const STARTS_MAX: usize = 4;
@@ -46,13 +46,13 @@ const NO_DRONE_GRACE: Duration = Duration::from_secs(3);
 #[derive(Debug, PartialEq)]
 pub enum Found {
     Route(Result<Box<RouteInfo>, NoRoute>),
-    /// The token of a [`Verb::Check`] is valid.
+    /// The proxy only asked to validate a token ([`Verb::Check`]), and it is valid.
     Valid {
         user: Option<String>,
         expires_in_ms: u64,
         allowed_origins: Vec<String>,
     },
-    /// The key is not started, because this proxy could not hold its backend's responses.
+    /// The key is not started, because this proxy cannot delay responses until the key's files are saved.
     CannotHold,
     /// No drone could take the key for [`NO_DRONE_GRACE`].
     NoDrone {
@@ -65,7 +65,7 @@ pub enum Found {
     Pending,
 }
 
-/// The state of a lookup. It is kept across repetitions, so that no failure is missed between them.
+/// The state of a route lookup. It is kept while the proxy repeats the lookup, so that no failure is missed.
 #[derive(Debug, Default)]
 pub struct Search {
     /// The backends whose starts this lookup has waited for, oldest first.
@@ -91,7 +91,7 @@ enum Next {
     Respond(Found),
     /// Wait for a change of this backend, which holds the key.
     Await(String, NoRoute),
-    /// Start the key, unless this version would only run again on the drones in `failed_on`.
+    /// Start the key, unless the only candidates are the drones that this version has `failed_on`.
     Start {
         current: Box<TemplateRecord>,
         failed_on: Vec<i32>,

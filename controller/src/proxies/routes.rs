@@ -49,7 +49,7 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
-                // Require the exact host only with access tokens, which make namespaces tenants.
+                // Keep the route off other subdomains only with access tokens, which make namespaces tenants.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
                 return Ok(Ok(route));
             }

@@ -66,12 +66,12 @@ pub struct ProxySession {
     entry: Entry,
     saves_in_flight: usize,
     in_use_in_flight: usize,
-    /// Ensures that only one `InUse` check at a time occupies a blocking thread.
+    /// Ensures that only one check for revoked connections at a time occupies a blocking thread.
     in_use_turn: Arc<Mutex<()>>,
     withheld_warned_at: Option<Instant>,
     /// The lookups in progress, by token.
     lookups: HashMap<String, Lookup>,
-    /// Limits the lookups per host. They outlive cancelled requests, so the proxy's limits miss them.
+    /// Limits route lookups per host. A lookup outlives a cancelled request, so the proxy cannot limit them.
     host_shares: Shares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
@@ -84,7 +84,7 @@ pub struct ProxySession {
     is_certificate_in_flight: bool,
     in_flight: FuturesUnordered<BoxFuture<'static, Result<Done, End>>>,
     changed_backends: broadcast::Receiver<Option<Arc<str>>>,
-    /// Cluster time up to which no change was missed.
+    /// Cluster time up to which this session has seen every change of a backend.
     followed_until_ms: u64,
     addresses: Addresses,
     answers: VecDeque<MessageToProxy>,
@@ -92,13 +92,12 @@ pub struct ProxySession {
 
 struct Lookup {
     requests: usize,
-    /// The reason for waiting that was last sent to the proxy.
+    /// The last reason sent to the proxy for why this route lookup is still waiting.
     reason: Option<NoRoute>,
     /// A key URL's slot in `host_shares`.
     _share: Option<Share>,
 }
 
-/// The result of a future in `in_flight`.
 enum Done {
     Lookup { token: String, found: Found, search: Search },
     KeepAlive { backend: String },
@@ -180,14 +179,14 @@ impl ProxySession {
         Ok(backend.is_none_or(|backend| backend.template.is_some() && backend.is_waited_for()))
     }
 
-    /// Like [`life`], but also records the address (invariant 4). A backend that lost it counts as ended.
+    /// Like [`life`], but a backend counts as ended once a newer one has taken its address (invariant 4).
     fn life_at_address(&mut self, id: &str) -> Result<Life, StateError> {
         let local = self.app.store.local();
         let backend = local.view.backend(id)?;
         // Ignore other clusters' backends, whose networks may use the same addresses.
         let own = backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster));
         if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
-            // Drop the older backend only if its drone is gone, so that no drone can displace a live one's.
+            // Of two backends at one address, drop the older only if its drone is gone, to prevent hijacking.
             let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
             if self.app.closed_sessions.contains(older.drone_id)
                 || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS
@@ -382,7 +381,7 @@ impl ProxySession {
                 {
                     let verb = Question::parse(&token).map(|question| question.verb);
                     if verb == Some(Verb::Start) {
-                        // The key gets another backend when it expires. The proxy asks again until then.
+                        // The proxy asks again until the key expires and gets another backend.
                         self.tell_reason(&token, NoRoute::Ending);
                         self.lookups.remove(&token);
                         self.remove(found.backend_id.clone());

@@ -1,5 +1,4 @@
-//! Asks the drones and proxies of this controller which controllers they reach, and whether the proxies reach
-//! the drones. Nothing is stored.
+//! Asks this controller's drones and proxies which controllers they reach, and if proxies reach drones.
 
 mod paths;
 mod verdict;
@@ -21,12 +20,12 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-/// Pause between the requests to two programs, so that their TLS handshakes do not all arrive at once.
+/// Pause between asking two drones or proxies to probe, so that their TLS handshakes are spread out.
 const STAGGER: Duration = Duration::from_millis(4);
 const STAGGER_TOTAL_MAX: Duration = Duration::from_secs(4);
 /// Timeout for a probe's reply. A probe takes up to 5 s, and may queue behind another.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(11);
-/// Timeout for another member's survey: [`STAGGER_TOTAL_MAX`] plus [`REPLY_TIMEOUT`] plus a margin.
+/// Timeout for another member's connectivity check: [`STAGGER_TOTAL_MAX`], [`REPLY_TIMEOUT`] and a margin.
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(16);
 /// Maximum probes kept from one reply.
 const PROBES_MAX: usize = 128;
@@ -39,20 +38,19 @@ pub fn printable(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(TEXT_CHARS_MAX).collect()
 }
 
-/// A request that a member survey its drones and proxies. Controllers exchange it as JSON.
+/// Asks a member to check which controllers its drones and proxies reach. Controllers exchange it as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReachSurvey {
     pub controller: u64,
     pub voters: Vec<Voter>,
 }
 
-/// A connected drone or proxy.
 #[derive(Debug, Clone)]
 pub struct ProbingProgram {
     pub kind: ProgramKind,
     pub cluster: String,
     pub name: String,
-    /// The sender for the program's socket, if its handshake announced `reach`.
+    /// The sender for the drone's or proxy's socket, if it supports connectivity probes.
     pub out: Option<mpsc::WeakSender<Message>>,
 }
 

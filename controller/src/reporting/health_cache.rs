@@ -1,4 +1,4 @@
-//! The last verdict on the fleet, which can take a second to compute in a large cluster.
+//! Caches the health verdict on drones, templates and keys, which can take a second to compute.
 
 use holdfast_api::health::Health;
 use std::sync::Arc;

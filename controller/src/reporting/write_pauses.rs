@@ -17,7 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 pub const KEPT_MAX: usize = 50;
 const POLL_EVERY: Duration = Duration::from_millis(250);
-/// After this long without a write, the controller proposes a tick itself. An idle leader of 0.7 may write none.
+/// After this long without a write, propose a no-op tick, since an idle leader of release 0.7 may write none.
 const PROBE_AFTER: Duration = Duration::from_millis(1_500);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -73,7 +73,7 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // Read first, so that a partitioned leader cannot append a tick that hides the outage.
+            // Read first, so that a partitioned leader cannot append a no-op entry that hides the outage.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;

@@ -87,7 +87,7 @@ struct CallOutcome {
     replayed: bool,
     retry_after: Option<u64>,
     refusal: Option<ApiErrorKind>,
-    /// The call's lock attempt, which frees its key if it is dropped before the batch responds.
+    /// A lock acquisition by this call. If it is dropped before the batch responds, it frees its key.
     attempt: Option<Attempt>,
 }
 

@@ -167,7 +167,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
     check_may_change(&caller, &template, Some(&stored))?;
     check_files_owner(&view, &key, &template)?;
-    // Also check the host's existing template, so that a more permissive one cannot override it.
+    // Also check the host's current template, so that a caller cannot replace one that it may not change.
     if let Some(known) =
         view.host(&host)?.filter(|it| it.key.namespace == key.namespace && it.key.name == key.name)
     {

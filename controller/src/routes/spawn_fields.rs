@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 16;
 
 #[derive(Default)]
 struct Layout {
-    /// The JSON pointer and the field names of each object that has a fixed form.
+    /// The JSON pointer and the valid field names of each object in a template that has fixed fields.
     objects: Vec<(String, Vec<String>)>,
     /// The JSON pointers of the objects that contain secrets.
     secrets: Vec<String>,

@@ -1,5 +1,4 @@
-//! Random names and tokens. The controller that proposes generates them and puts them into the log entry, since `apply`
-//! must not depend on randomness.
+//! Random names and tokens. The proposing controller generates them, since `apply` must be deterministic.
 
 use rand::RngExt;
 
@@ -28,7 +27,6 @@ pub fn backend_id() -> String {
     random("ba-", BACKEND_LETTERS)
 }
 
-/// Generates a key name for a connect that gives none.
 pub fn key_name() -> String {
     random("lk-", KEY_LETTERS)
 }
@@ -54,7 +52,7 @@ pub fn request() -> String {
 
 const SESSION: &str = "se-";
 
-/// Generates the id of a drone's session. It is also the incarnation of a drone that sends none.
+/// Generates the id of a drone's session. It also identifies the process of a drone that sends no such id.
 pub fn session() -> String {
     random(SESSION, KEY_LETTERS)
 }

@@ -139,7 +139,6 @@ fn set_options(stream: &TcpStream) {
     }
 }
 
-/// Counts refused connections, and logs them at a limited rate.
 #[derive(Default)]
 struct Refusals {
     count: u64,

@@ -1,4 +1,4 @@
-//! The drone's acknowledgements of its actions.
+//! Records a drone's acknowledgements of the actions sent to it, such as spawning a backend.
 
 use super::actions::is_recorded;
 use super::drone::Drone;

@@ -1,8 +1,7 @@
 //! Sends a drone its pending actions, and resends unacknowledged ones.
 //!
-//! Actions are in log order. A new one always follows the newest that was sent, so it is found without
-//! scanning older ones, and is sent first. Unacknowledged actions are resent a page at a time, and never
-//! delay new ones.
+//! Actions are in log order, so new ones are found after the newest that was sent, without scanning older
+//! ones. Unacknowledged actions are resent a page at a time, and never delay new ones.
 
 use super::drone::Drone;
 use super::spawn_context::SpawnContext;
@@ -271,7 +270,7 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
-    // Leave out Plane's drones, which cannot prove that they never started a backend.
+    // Let the drone end a backend that it never started. Plane's drones cannot prove that they did not.
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();
@@ -280,7 +279,7 @@ pub fn message(
         if due.backend.ends_as_idle { due.backend.activity.map(|notice| notice.activity_id) } else { None };
     let action = match due.record.action {
         PendingAction::Spawn { target, local_time_ms, lease, token, launch, .. } => {
-            // Only our own drones have an incarnation.
+            // Only Holdfast's drones identify their process. Plane's do not.
             let incarnation = match target {
                 SpawnTarget::Incarnation(incarnation) => Some(incarnation),
                 SpawnTarget::Session { .. } => None,

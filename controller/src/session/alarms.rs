@@ -20,13 +20,13 @@ use holdfast_state::log::Command;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-/// Maximum waits per session: one per backend, plus one that is about to replace it.
+/// Maximum waits for an alarm per session: one per backend, plus the wait that is about to replace it.
 const WAITS_MAX: usize = 2 * BACKENDS_LISTED_MAX;
 /// How long an alarm change may wait for a permit, which all drones share.
 const TURN_DEADLINE: Duration = Duration::from_secs(2);
 
 pub struct Replied {
-    /// The backend, if the query was a wait.
+    /// The backend that asked, if the query was a wait for its alarm.
     waiter: Option<String>,
     reply: Numbered<AlarmReply>,
 }
@@ -36,7 +36,7 @@ pub struct Alarms {
     queued: VecDeque<Numbered<AlarmQuery>>,
     /// Number of reads and changes that are queued or in flight.
     open: usize,
-    /// Waits in flight, by backend.
+    /// The pending waits for an alarm, by backend.
     waits: HashMap<String, AbortHandle>,
 }
 

@@ -1,6 +1,6 @@
 //! A drone's list of backends. It comes in pages, and takes effect after the last (`holdfast_state::drones::Listing`).
 //!
-//! The drone gets no action until then, so it receives any routed ports before its first spawn.
+//! The drone gets no action until then, so it learns the ports that proxies still use before its first spawn.
 
 use super::drone::Drone;
 use crate::app::App;
@@ -22,7 +22,7 @@ const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
 pub struct BackendList {
-    /// The address whose routed ports are still to be found.
+    /// The drone's IP address, until the ports that proxies may still route to there have been looked up.
     asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
     /// The comparison of the earlier pages with the state. `None` while a page is in flight.

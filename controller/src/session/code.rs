@@ -1,4 +1,4 @@
-//! The drone's jobs about templates' code.
+//! Sends a drone jobs that read, write or prefetch templates' code.
 
 use super::drone::Drone;
 use crate::websocket::End;

@@ -1,4 +1,4 @@
-//! The results of the drone's own checks.
+//! Records a drone's condition: the results of its own health checks.
 //!
 //! The drone sends each change once, without an acknowledgement. The session periodically reconciles the
 //! latest condition with the drone's record, which repairs lost or reordered proposals.
@@ -43,7 +43,7 @@ pub struct Condition {
     /// Whether the drone's record may differ from `latest`.
     is_due: bool,
     is_in_flight: bool,
-    /// Whether this tick has had its one proposal.
+    /// Whether the condition was already proposed in this tick of the session's timer.
     has_proposed: bool,
 }
 

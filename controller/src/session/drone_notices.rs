@@ -75,7 +75,7 @@ impl Notices {
         !self.is_in_flight && (self.is_stopping || !self.activities.is_empty())
     }
 
-    /// Takes the next notice, unless one is in flight. A lagging replica only causes a needless record.
+    /// Takes the next notice, unless one is in flight. A stale `view` only causes a needless log entry.
     fn take<R: ReadState>(
         &mut self,
         drone_id: i32,

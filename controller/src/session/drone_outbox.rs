@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 const ALL_LANES_BYTES_MAX: usize = 6 * BUSY_BYTES;
 /// Ticks without read progress, while messages are queued, after which the drone counts as gone.
 const STALLED_TICKS_MAX: u64 = 5;
-/// The drone gets one more tick per this many bytes in flight, since it cannot pong in mid-message.
+/// A stalled drone gets one more tick per this many bytes in flight, since it cannot pong in mid-message.
 const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
 
 #[derive(Debug)]

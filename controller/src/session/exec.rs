@@ -33,8 +33,7 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     waiting: PendingRequests<PendingQuery>,
-    /// Each command's first caller, and the time of its last response. A new session relearns them from the
-    /// clients' next polls.
+    /// Each command's first caller and last response time. A new session relearns them from clients' polls.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 

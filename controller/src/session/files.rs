@@ -20,7 +20,7 @@ const KEY_BYTES: usize = 1024;
 
 pub struct Replied {
     reply: Numbered<Result<FilesReply, FilesFailure>>,
-    /// The jobs that wait for the save which the query was to commit.
+    /// The jobs that are done if this query commits its save.
     jobs: Vec<u64>,
 }
 
@@ -78,7 +78,7 @@ impl Files {
                 self.job_done(Numbered { id, body: Ok(Vec::new()) });
             }
         }
-        // Send a single-key reply first, since a start is waiting for it.
+        // Give a reply about a single key priority, since a backend's start is waiting for it.
         let lane = match reply.body.as_ref().map_or(0, |reply| reply.keys.len()) {
             0 | 1 => Lane::FIRST,
             keys => Lane::of_size(keys * KEY_BYTES),
@@ -92,7 +92,7 @@ impl Files {
         to: oneshot::Sender<JobResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        // Prune abandoned jobs from the front. All callers time out, so every such job gets there.
+        // Prune the oldest jobs whose callers are gone. All callers time out, so no job stays forever.
         while let Some((&oldest, (_, caller))) = self.jobs.first_key_value()
             && caller.is_closed()
         {

@@ -77,9 +77,9 @@ enum Earlier {
     /// The name is free, or the same incarnation reconnects. Plane's drones send no incarnation and reconnect
     /// while the old socket is open, so any two of them count as the same.
     Own,
-    /// Another incarnation has a session at this controller.
+    /// Another drone process of this name has a session at this controller.
     Here,
-    /// Another incarnation has a session at another controller.
+    /// Another drone process of this name has a session at another controller.
     Elsewhere,
 }
 
@@ -141,7 +141,7 @@ pub async fn register(
         out: handshake.reach.then(|| out.downgrade()),
     };
     let Origin { asks_ports_at, is_admin, .. } = origin;
-    // Do not resume the session, or the drone would get actions before the routed ports.
+    // Do not resume the old session, or the drone would get spawns before it knows which ports to avoid.
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
@@ -215,9 +215,8 @@ pub async fn register(
 
 /// Proposes the registration, with the deadline `end`. Returns the drone's id and the entry's log index.
 ///
-/// A timed-out proposal may still commit, and replace a newer session at another controller. The drone is
-/// then closed with `CLOSE_NAME_TAKEN`, and registers again within a second. Nothing is lost, since renewals,
-/// reports and actions are resent.
+/// A timed-out proposal may still commit, and replace a newer session at another controller. The drone then
+/// gets `CLOSE_NAME_TAKEN`, and registers again. Nothing is lost, since unacknowledged messages are resent.
 async fn propose(
     app: &App,
     origin: Origin,
@@ -262,7 +261,7 @@ async fn propose(
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
-            // Let a reloaded drone take its name at once, or its short leases would expire.
+            // Let a restarted drone take its name back at once, or its short leases would expire.
             (Earlier::Elsewhere, Some(old)) => {
                 old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
             }

@@ -200,7 +200,7 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
     requests.iter().flat_map(|request| &request.keys)
 }
 
-/// Plans how the [`keys`] of `requests` are renewed. Single-key requests never use a round.
+/// Plans how to renew the [`keys`] of `requests`: by name for Plane's single-key form, or else as a set.
 pub fn plan(
     view: &View<impl ReadState>,
     drone_id: i32,
@@ -225,7 +225,7 @@ pub fn give_up_at(requests: &[Request], lease: &LeaseConfig) -> Option<Instant> 
 #[derive(Debug, Default, PartialEq)]
 pub struct Answers {
     pub messages: Vec<MessageToDrone>,
-    /// Backends that hold no key. Drones that do not know `refused` need an order to end them.
+    /// Backends that hold no key. Drones that ignore a response's `refused` field need an order to end them.
     pub unheld: Vec<String>,
 }
 

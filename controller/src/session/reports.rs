@@ -143,7 +143,7 @@ pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
     answers
 }
 
-/// Records states in order. Retries are safe, since states only rise.
+/// Records backends' states in order. Retries are safe, since a backend's status only moves forward.
 async fn propose(app: App, drone_id: i32, session: String, batch: Vec<BackendReport>) -> Proposed {
     let command = || {
         FromDrone::ReportStates(ReportStates { drone_id, session: session.clone(), reports: reports(&batch) })

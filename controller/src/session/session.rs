@@ -40,7 +40,7 @@ use tokio::time::MissedTickBehavior;
 const TICK: Duration = Duration::from_secs(1);
 /// Ticks between polls of the state. Polling is only a fallback, since changes wake the session.
 const TICKS_PER_READ: u64 = 10;
-/// Sessions tick in groups: waking a thread costs more than a tick, but one big group would delay requests.
+/// Sessions' timers fire in this many groups, to save thread wakeups. One big group would delay requests.
 const TICK_GROUPS: u32 = 20;
 /// The common origin of all sessions' ticks.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -101,7 +101,6 @@ pub struct Session {
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
 }
 
-/// The result of a future in `in_flight`.
 enum Done {
     Renewals(renewals::Proposed),
     Reports(reports::Proposed),

@@ -60,7 +60,6 @@ impl Members {
     }
 }
 
-/// The values of `--id`, `--initial-cluster` and `--lease`.
 #[derive(Debug, Clone, Default)]
 pub struct Expected {
     pub id: Option<u64>,

@@ -1,4 +1,4 @@
-//! Keeps the host names that keys are given apart from the origins of key URLs.
+//! Keeps keys' custom host names from colliding with the generated hosts of key URLs.
 
 use crate::settings::shared_settings::ClusterNames;
 use holdfast_api::key_url::{host_name, is_key_host};
@@ -6,7 +6,7 @@ use holdfast_state::hosts::{HostReads, HostRecord};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
 
-/// The last base32 character of a key's label holds three bits of the hash and two zeros.
+/// The possible last characters of a key's base32 DNS label: three bits of the hash and two zero bits.
 const LABEL_ENDINGS: [char; 8] = ['a', 'e', 'i', 'm', 'q', 'u', 'y', '4'];
 const TEMPLATES_PER_READ: usize = 32;
 

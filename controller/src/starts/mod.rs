@@ -1,4 +1,4 @@
-//! Starts keys from templates, and runs the leader's loop that starts kept keys.
+//! Starts keys from templates, and runs the leader's loop that starts the keys to be kept running.
 //!
 //! Nothing here decides who holds a key. A start is only a proposal, which `apply` checks again, so one from a deposed leader or a
 //! stale replica does no harm.
@@ -39,13 +39,13 @@ pub const START_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter interval used while keys with due alarms wait for starts in flight. Otherwise even a fast
 /// drone would get at most [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
-/// Maximum starts per pass, which is half of the lane that they share with connects.
+/// Maximum starts per pass of the leader's loop: half of the proposal queue that they share with connects.
 const STARTS_PER_PASS_MAX: usize = 128;
 /// Maximum starts in flight per drone, so that it can keep renewing its other keys after a mass failure.
 const STARTS_PER_DRONE_MAX: usize = 16;
 /// Limits a namespace's starts in flight at one drone, so that one tenant cannot take every slot.
 const STARTS_PER_NAMESPACE_MAX: usize = 12;
-/// A start is in flight until its program runs, or this long, so that slow pulls block no other template.
+/// A start is in flight until its program runs, or this long, so that slow image pulls block no other start.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
 /// A start from a template, with the drones to propose for it.
@@ -61,7 +61,6 @@ pub struct PlacedStart {
 }
 
 impl PlacedStart {
-    /// Builds the `Start` command with the given backend id and secret.
     pub fn with_ids(self, by: Starter, backend_id: String, secret_token: String) -> Command {
         let Self { key, template, candidates, memory_bytes, trial_version, .. } = self;
         let start =
@@ -69,7 +68,6 @@ impl PlacedStart {
         Command::Start(Box::new(start))
     }
 
-    /// Builds the `Start` command with a random backend id and secret.
     pub fn command(self, by: Starter) -> Command {
         self.with_ids(by, ids::backend_id(), ids::secret())
     }
@@ -84,7 +82,8 @@ pub async fn propose(app: &App, command: Command) -> Result<Answer, Failure> {
     Ok(answer)
 }
 
-/// Returns true if acquisitions are blocked by a restore's quarantine, a checksum split or a successor.
+/// Returns true if no key can be acquired: just after a restore, while replicas' checksums differ, or because
+/// a restored cluster has replaced this one.
 pub fn are_frozen<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
     Ok(view.quarantine_left_ms(now_ms)?.is_some()
         || view.checksums()?.split.is_some()
@@ -98,7 +97,7 @@ pub struct Placer<'a, R: ReadState, F> {
     pub presence: &'a DronePresence<F>,
     /// If given, only drones whose last heartbeat was recorded in this term are chosen.
     pub own_term: Option<u64>,
-    /// Whether a start may wait briefly for a save, so that its key can leave a crowded drone.
+    /// Whether a start may wait briefly for its key's files to be saved, so as to leave a crowded drone.
     pub may_wait: bool,
 }
 
@@ -200,7 +199,7 @@ fn in_flight<R: ReadState>(
 #[derive(Debug, Default)]
 pub struct StartLoop {
     started: Vec<KeyConfig>,
-    /// By queue and template: the cursor of [`KeptFiles::next_due`], and the keys found behind the front.
+    /// By queue and template: the cursor of [`KeptFiles::next_due`], and the state for namespace fairness.
     cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,
     is_hurried: bool,
 }
@@ -280,7 +279,7 @@ pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, State
     Ok(passed)
 }
 
-/// Rings and settles alarms, starts kept keys, and ends trials, while this controller leads.
+/// While this controller leads: handles alarms, starts keys to be kept running, and ends version trials.
 pub async fn keep_keys(app: App) {
     tokio::join!(keep_starting(app.clone()), keep_settling(app));
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const WALKED_MAX: usize = 4_096;
 const NAMESPACES_MAX: usize = 4_096;
 const KEYS_PER_NAMESPACE_MAX: usize = 8;
-/// Maximum remembered namespaces sampled per pass.
+/// Maximum namespaces per pass that are sampled from those found further back in the queue.
 const DRAWN_MAX: usize = 16;
 
 /// Selects the due keys of one template in one queue.
@@ -33,7 +33,7 @@ pub struct NamespaceTurns {
 }
 
 impl NamespaceTurns {
-    /// Returns up to `limit` keys from `front` and from `rest`, round-robin by namespace.
+    /// Returns up to `limit` due keys from the queue's `front` and its `rest`, round-robin by namespace.
     pub fn mix<R: ReadState>(
         &mut self,
         view: &View<R>,

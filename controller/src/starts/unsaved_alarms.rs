@@ -16,16 +16,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum unsaved alarms examined per scan. The next scan continues after them.
+/// Maximum ended alarms awaiting a save that one scan examines. The next scan continues after them.
 const EXAMINED_MAX: usize = 4096;
 const PROPOSALS_MAX: usize = 64;
-/// Delay between the end of an alarm and the request for a save. A job exits meanwhile, and is saved anyway.
+/// Delay between an alarm's end and requesting a save. A one-off job exits meanwhile, which saves anyway.
 const SAVE_DELAY_MS: u64 = 1_000;
 /// Maximum saves awaited at a time.
 const SAVES_MAX: usize = 1024;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The action to take for one unsaved alarm.
+/// The action to take for one ended alarm that waits for a save of its backend's files.
 #[derive(Debug)]
 pub struct Settlement {
     pub key: KeyConfig,
@@ -45,7 +45,7 @@ impl Settlement {
     }
 }
 
-/// Returns the settlements for a page of unsaved alarms after `cursor`, which wraps around.
+/// Returns what to do for each alarm awaiting a save, for one page after `cursor`, which wraps around.
 pub fn settlements<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -111,7 +111,7 @@ async fn propose(app: &App, settlement: Settlement) {
     }
 }
 
-/// Saves and then settles in a background task, so that a slow save does not delay other alarms.
+/// Saves the key's files and then finishes its alarm, in a task, so that a slow save delays no other alarm.
 fn begin_save(app: &App, saving: &Saving, settlement: Settlement) {
     let id = (settlement.key.namespace.clone(), settlement.key.name.clone());
     let mut keys = saving.lock();

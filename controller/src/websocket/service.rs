@@ -88,7 +88,6 @@ fn send(outbox: &mut Outbox, answer: &impl Serialize) -> Result<(), End> {
     outbox.push(Message::Text(text.into()))
 }
 
-/// The reason why a frame is not a request.
 #[derive(Debug, PartialEq, Eq)]
 enum Unread {
     Ended,

@@ -14,7 +14,6 @@ struct CachedList {
     list: Arc<DroneList>,
 }
 
-/// A view of the state with its cluster time.
 pub struct TimedView<R: ReadState> {
     view: View<R>,
     now_ms: u64,

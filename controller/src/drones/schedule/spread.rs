@@ -1,4 +1,4 @@
-//! Lets a key with files leave a home that has far more than its share of the backends.
+//! Lets a key leave its home drone, which has its files, if that drone has far too many of the backends.
 //!
 //! This only changes which drones are proposed. `apply` refuses any other drone than the home while the key
 //! has unsaved files there, so a decision from a stale replica loses nothing.
@@ -13,12 +13,12 @@ use holdfast_tables::{ReadState, StateError, View};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
-/// A home is crowded at 1.5 times the other drones' average backend count, plus this margin.
+/// A drone is crowded at 1.5 times the other drones' average backend count, plus this margin.
 const CROWDED_MARGIN: u64 = 4;
-/// A key with more bytes of files stays at home, since the download would delay its start too long.
+/// A key with more bytes of files stays on its drone, since a download would delay its start too long.
 const MOVED_BYTES_MAX: u64 = 1 << 30;
-/// How long after a backend's end the next start waits for its final save. A key that is always restarted at
-/// once could otherwise never leave.
+/// How long after a backend's end the key's next start waits for the final save of its files. A key that is
+/// always restarted at once could otherwise never leave a crowded drone.
 const SAVE_WAIT_MS: u64 = 3_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Mobility {
     }
 }
 
-/// Returns `need` as it would be once the files are saved, or `None` if moving the key is risky.
+/// Returns the start's `need` as if the key's files were saved, or `None` if changing drones is risky.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;
@@ -60,7 +60,7 @@ fn need_once_saved(need: &Need) -> Option<Need> {
     is_routine.then_some(need)
 }
 
-/// If the home is crowded, returns drones with at most the average load. `others` is (id, backend count).
+/// Returns the `others` (id, backend count) with at most average load, if the key's home drone is crowded.
 fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
     let drones = others.len() as u64;
     let total: u64 = others.iter().map(|(_, backends)| backends).sum();
@@ -72,7 +72,7 @@ fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
 }
 
 impl SuitableDrones<'_> {
-    /// Returns drones with far fewer backends than `home` that rank as well, apart from the download.
+    /// Returns drones with far fewer backends than `home` that rank as well, but for lacking the key's files.
     pub(super) fn emptier_than(
         &self,
         home: &ListedDrone,

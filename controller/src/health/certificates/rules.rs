@@ -121,8 +121,7 @@ impl CertificateFacts {
         })
     }
 
-    /// Returns true if `name` is of an earlier domain and covers no host. Such names raise no alert, since an
-    /// earlier domain cannot be removed.
+    /// Returns true if `name` is an unused name of a former domain. It cannot be removed, so it is no fault.
     fn is_abandoned(&self, name: &str) -> bool {
         self.former_names.iter().any(|former| former == name)
             && !self.hosts.iter().any(|host| covering_wildcard(host) == name)

@@ -164,7 +164,7 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
 }
 
 /// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Ignores
-/// an ended backend's failed connections, which its successor would never clear.
+/// failed connections to an ended backend, since the key's next backend would never clear them.
 fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
     if failure.step == DeliveryStep::Response && backend.has_failed() {
         return Some(on_drone(backend, &backend.cause_of_end()));
@@ -199,7 +199,7 @@ fn why_no_route(
             return keeps_recurring(failure).then(|| (KeyFault::Unplaced, failure.cause.clone()));
         }
         Some(last) if last.ended_unasked() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
-        // The key stays free, and its visitors give up before the proxy learns why.
+        // No backend was started for the key, and its visitors give up before the proxy learns why.
         _ => {
             return keeps_recurring(failure)
                 .then(|| (KeyFault::Unplaced, "no backend is started".to_owned()));

@@ -22,10 +22,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The loop sleeps this many times as long as a read of the state took, up to [`PAUSE_MAX`].
+/// Between checks of proxies' reports, sleep this multiple of the last check's time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Timeout of a relay. Longer than any caller waits, since a timeout may close a connection used by saves.
+/// Timeout for asking another member. It is long, since a timeout may close a connection used by saves.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Collects the failed visits of this controller, and of the `others` that respond within `deadline`.
@@ -73,7 +73,7 @@ async fn read_evidence(app: &App) -> Option<VisitEvidence> {
     spawn_blocking(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()?.ok()
 }
 
-/// Keeps testing suspect paths. Reports a path only after two failures, since a drone may be restarting.
+/// Keeps testing suspect proxy-to-drone paths. Reports one after two failures, as a drone may be restarting.
 async fn follow_paths(app: &App, latest: watch::Receiver<BTreeSet<SuspectPath>>) {
     let mut failed_before = BTreeSet::<SuspectPath>::new();
     loop {

@@ -1,4 +1,4 @@
-//! Decides which failed visits are the cluster's problem, and which are a note about some customers.
+//! Decides whether failed visitor requests are a problem of the cluster, or only a note about some customers.
 //!
 //! Visitors choose how often they visit, so the rules count keys and not requests. They compare the failing keys
 //! with the keys that proxies have recently served.

@@ -110,7 +110,7 @@ async fn logs(
     reader.stream(&drone, WantedText::Output { backend: id.to_owned(), follow }, tail).await
 }
 
-/// A request that reads text from drones, within its client's share of their readers.
+/// A request that reads text from drones, subject to its client's limit on log readers.
 pub struct DroneReader {
     pub app: App,
     pub caller: Caller,

@@ -1,4 +1,4 @@
-//! Routes that ask a running backend's drone for its last probe, or for the files that slow its saves.
+//! Routes that ask a backend's drone for its last health probe, or for the files that slow its saves.
 
 use super::logs::DroneReader;
 use crate::app::Consistency;

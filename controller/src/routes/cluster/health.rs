@@ -28,7 +28,7 @@ const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
 const VIEW_DEADLINE: Duration = Duration::from_secs(1);
 const VIEW_BYTES_MAX: usize = 1 << 20;
 const FLEET_DEADLINE: Duration = Duration::from_secs(3);
-/// How long a scrape waits for the fleet's verdict. Short, so that the other metrics are not late.
+/// How long a metrics scrape waits for the health verdict. Short, so that the other metrics are not late.
 const SCRAPE_DEADLINE: Duration = Duration::from_millis(500);
 /// How long a new leader needs to hear from the other members.
 const NEW_LEADER_MS: u64 = 3_000;
@@ -51,7 +51,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     };
     let files = async { if own.key_store_only { None } else { app.copies.status().await } };
     let (others, point, files) = tokio::join!(others, Box::pin(confirmed), files);
-    // Keep views without a cluster id, which come from members that have just joined.
+    // Keep reports without a cluster id, which come from members that have just joined.
     let others = others
         .into_iter()
         .flatten()
@@ -100,7 +100,7 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-/// Judges the members. Passes `point` on only while writes succeed, or all drones would look silent.
+/// Judges the members. Returns the state `point` only while writes succeed, or all drones would look silent.
 fn judge_members(
     app: &App,
     own: ClusterInfo,

@@ -1,4 +1,4 @@
-//! GET `/ctrl/cluster/reach` and `/ctrl/cluster/paths`, which merge all members' [surveys](crate::reach).
+//! GET `/ctrl/cluster/reach` and `/ctrl/cluster/paths`: all members' [connectivity checks](crate::reach).
 
 use crate::app::App;
 use crate::error::Failure;

@@ -341,8 +341,8 @@ async fn declare_lost(
     }
 }
 
-/// Returns true if `incarnation` is on record as lost. If not, a replay concerns an earlier drone of that
-/// name, whose keys were all freed before the name was reused.
+/// Returns true if the drone process `incarnation` is recorded as lost. If not, a retried request concerns an
+/// earlier drone of that name, whose keys were all freed before the name was reused.
 async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))

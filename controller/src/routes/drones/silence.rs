@@ -14,7 +14,7 @@ use holdfast_state::files::FileReads;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
-/// A heartbeat recorded this soon after the request may have been sent before it.
+/// A heartbeat recorded this soon after a request to declare its drone lost may have been sent before it.
 const IN_FLIGHT_MS: u64 = 500;
 /// Longest wait for a drone to fall silent. Below a client's timeout; only Plane's drones need longer.
 const WAIT_MS_MAX: u64 = 5_000;
@@ -51,7 +51,7 @@ pub(super) async fn confirm(
         let view = &point.view;
         let is_replay = idempotency.map_or(Ok(None), |it| view.idempotency(&it.key))?.is_some();
         let drone = view.drone_by_name(cluster, name)?.filter(|(_, drone)| drone.incarnation == incarnation);
-        // Skip the check for a replay or another incarnation, which leave the current drone untouched.
+        // Skip the check for a retry or for another process of this name, which leave this drone untouched.
         let Some((_, drone)) = drone.filter(|_| !is_replay) else { return Ok(()) };
         if view.is_declared_lost(&drone)? {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The age and the result of backups.
+//! Routes for the age and the result of backups.
 
 use crate::app::App;
 use crate::error::Failure;

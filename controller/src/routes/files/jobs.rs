@@ -1,4 +1,4 @@
-//! Requests that read or change a key's files in a store. A drone does the work, but callers write imports.
+//! Requests that read or change a key's files in a store. A drone does the work, except uploading imports.
 
 use crate::app::{App, Consistency};
 use crate::drones::relayed_jobs::RelayedJob;
@@ -101,8 +101,7 @@ pub(super) fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> 
     Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
-/// Returns the store of the key's files, or else the `named` one, or else the only one. Also returns the
-/// connected drones of all stores.
+/// Returns the key's store, or else the `named` or the only one, and the connected drones of all stores.
 pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
@@ -260,7 +259,7 @@ async fn replace_by_drone(
 }
 
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // Finish any final save first, or it would upload everything again, only to be refused.
+    // Finish any final save first. After the deletion it would upload everything, only to be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;
@@ -301,7 +300,7 @@ async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<
     }))
 }
 
-/// Stops and locks the key in a task, which can still end the pause if the client disconnects.
+/// Stops and locks the key in a task, which can unblock the key's starts even if the client disconnects.
 async fn stop_and_reserve(
     app: App,
     caller: Caller,

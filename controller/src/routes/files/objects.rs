@@ -165,7 +165,7 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // Clients request megabytes of a usually small manifest, so check its size before queueing as bulk.
+    // Clients ask for megabytes of a manifest that is usually small, so check before queueing a large read.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64

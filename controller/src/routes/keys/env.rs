@@ -1,4 +1,4 @@
-//! Routes for a key's own variables. Its next backend gets the ones in its template's `key_env`.
+//! Routes for a key's environment variables. Its next backend gets those in its template's `key_env`.
 
 use super::{check_is_callers, check_key, named_key};
 use crate::app::{App, Consistency};
@@ -57,7 +57,6 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     Ok(Json(KeyEnv { env }))
 }
 
-/// Returns the variable names in the `key_env` of `templates`.
 fn listed<R: ReadState>(
     view: &View<R>,
     namespace: &str,

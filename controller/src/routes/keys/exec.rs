@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const ID_BYTES_MAX: usize = 64;
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
-/// How long a request waits for a starting backend. Clients give up after 12 s, mostly left for the drone.
+/// How long an exec request waits for a starting backend. The drone needs most of the client's 12 s.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for a silent drone to find a new leader, before its commands count as lost.
 const RECONNECT_MS: u64 = 10_000;

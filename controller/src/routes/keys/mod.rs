@@ -243,7 +243,6 @@ pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, 
     Ok(KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() })
 }
 
-/// Parses the key in the query, and returns its namespace and name.
 pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
     let namespace = query.text("namespace")?.unwrap_or_default();
@@ -342,7 +341,7 @@ async fn status(
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
-        // The reason may mention the holder, last backend, alarm or kept template, so check access to each.
+        // Why the key is down may name its holder, last backend, alarm or template, so check access to each.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
         let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use utoipa::PartialSchema;
 
-// A deletion is remembered with its revocation, which must outlast the archives even if clocks are wrong.
+// A key's revocation record hides its output after deletion, so it must outlast archives despite bad clocks.
 const _: () = assert!(KEY_REVOCATION_KEEP_MS > 4 * OUTPUT_KEEP_MS);
 
 pub fn routes() -> Vec<Route> {

@@ -1,4 +1,4 @@
-//! POST `/ctrl/key/stop`: ends the holder of a token, and waits until it no longer has its key.
+//! POST `/ctrl/key/stop`: stops the holder of a fencing token, and waits until it has lost its key.
 
 use super::check_key;
 use crate::app::{App, Consistency};

@@ -1,7 +1,7 @@
 //! `GET /ctrl/keys/watch`: a stream of keys' acquisitions and releases.
 //!
-//! Recent events are replicated, so an interrupted watch can resume at any controller. A watch reads from the
-//! [feed](crate::key_feed) with backpressure. It ends if the events that it needs are overwritten, or if this
+//! Recent events are replicated, so a watch can resume at any controller. It reads the
+//! [feed](crate::key_feed) with backpressure, and ends if events that it needs are overwritten or this
 //! controller loses the majority.
 
 use crate::app::{App, Consistency};

@@ -16,10 +16,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-/// How long a withdrawal continues after this controller has begun to stop.
+/// How long a stopping controller keeps trying to free a lock that it acquired but did not deliver.
 const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
 
-/// Hashes a caller's `id` with the key into a claim, so that claims cannot collide across namespaces.
+/// Hashes a caller's `id` with the key into the id of a lock request, which is unique across namespaces.
 pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
     let digest = Sha256::digest([namespace.as_bytes(), name.as_bytes(), id].join(&0));
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
@@ -56,7 +56,7 @@ pub struct ClaimAnswer {
 }
 
 impl ClaimAnswer {
-    /// Returns true if this entry acquired the key, which the attempt must then hand over or withdraw.
+    /// Returns true if this proposal acquired the lock, which must then be delivered to the caller or freed.
     pub fn has_acquired(&self) -> bool {
         matches!(self.answer.outcome, Outcome::Locked { .. }) && !self.answer.replayed
     }
@@ -68,14 +68,14 @@ pub struct Attempt {
     app: App,
     pub(super) key: KeyConfig,
     pub(super) proposal: Proposal,
-    /// Whether the claim is random, because the request has neither a claim nor an `Idempotency-Key`.
+    /// Whether the claim id is random, because the request has neither its own nor an `Idempotency-Key`.
     pub(super) has_random_claim: bool,
-    /// Set while the leader may propose the claim behind a release.
+    /// Set while the leader may propose this lock request right after the current holder's release.
     offered: Option<oneshot::Receiver<ProposedClaim>>,
-    /// The pending claim. Stored here so that it outlives the request, and a withdrawal waits for it.
+    /// The pending proposal for the lock. It outlives the request, so that freeing the lock can wait for it.
     in_flight: Option<InFlightClaim>,
     may_hold: bool,
-    /// The client's slots, which are held until the attempt is withdrawn.
+    /// The request's slots in the per-client limits, held until any undelivered lock is freed.
     slots: Vec<ClientSlot>,
 }
 
@@ -93,7 +93,7 @@ impl Attempt {
         }
     }
 
-    /// Proposes the claim, unless the leader has taken the [offer](Self::offer), and waits for the answer.
+    /// Proposes the lock request, unless the leader has done so by [`Self::offer`], and awaits the answer.
     pub(super) async fn propose(&mut self) -> Result<ClaimAnswer, Failure> {
         self.retract();
         let claim = self.in_flight.take().unwrap_or_else(|| self.claim(None));
@@ -128,14 +128,14 @@ impl Attempt {
         })
     }
 
-    /// Returns the claim for the leader to propose behind a release.
+    /// Returns this lock request for the leader to propose right after the current holder's release.
     pub(super) fn offer(&mut self) -> NextClaim {
         let (proposed, offered) = oneshot::channel();
         self.offered = Some(offered);
         NextClaim { proposal: self.proposal.clone(), proposed }
     }
 
-    /// Resolves when the leader has taken the offer or dropped it.
+    /// Resolves when the leader has proposed or dropped the lock request from [`Self::offer`].
     pub(super) async fn until_taken(&mut self) {
         let Some(offered) = &mut self.offered else { return };
         let proposed = offered.await.ok();
@@ -143,7 +143,7 @@ impl Attempt {
         self.in_flight = Some(self.claim(proposed));
     }
 
-    /// Ends the offer. Returns false if a claim is in flight or may hold the key.
+    /// Takes back [`Self::offer`]. Returns false if the lock request is in flight or may hold the key.
     pub(super) fn retract(&mut self) -> bool {
         if let Some(mut offered) = self.offered.take() {
             offered.close();
@@ -165,8 +165,8 @@ impl Attempt {
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Also replace a random claim. Reusing it could renew the old attempt's key, which only a
-            // withdrawal of the claim frees, and the caller does not know that claim.
+            // Also replace a random claim id. Reusing it could renew the old attempt's lock, which only a
+            // withdrawal by that id frees, and the caller does not know the id.
             if self.has_random_claim {
                 *claim = rand::random();
             }

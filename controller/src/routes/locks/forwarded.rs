@@ -35,7 +35,7 @@ use tokio_util::sync::CancellationToken;
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 /// Timeout for the leader's response, beyond the wait itself. Exceeds a proposal's deadline.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(6);
-/// How long a wait stays in the follower's queue before it is forwarded again. A 0.7 leader serves none.
+/// How long a lock wait stays at the follower before it is forwarded again. Release 0.7 cannot serve one.
 const FORWARD_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Limits a follower's forwarded waits to half of a peer connection's requests, leaving room for others.
 static FORWARDED: Semaphore = Semaphore::const_new(2048);
@@ -44,7 +44,7 @@ static PROCESS_ID: LazyLock<u64> = LazyLock::new(rand::random);
 /// Maximum forwarded waits at the leader, including those of broken connections.
 const SERVED_MAX: usize = 16_384;
 
-/// A follower's message about a wait, identified by attempt number. The order is part of the peer protocol.
+/// A follower's message about a lock wait, by attempt number. The variants' order is part of the protocol.
 #[derive(Encode, Decode)]
 enum WaitMessage {
     Join(Box<ForwardedWait>),
@@ -61,7 +61,7 @@ struct ForwardedWait {
     left: Duration,
 }
 
-/// The leader's reply. An empty response in its place means that the claim may hold the key.
+/// The leader's reply about a lock wait. An empty response instead means that the lock may be acquired.
 #[derive(Encode, Decode)]
 enum WaitReply {
     /// The claim was proposed `waited` after the leader had received it.
@@ -123,7 +123,7 @@ async fn until_replaced(app: &App, leader: Option<u64>) {
     }
 }
 
-/// Forwards a wait to `leader`, and confirms a granted key. On success, the leader cannot withdraw it.
+/// Forwards a lock wait to `leader`, and confirms any grant, after which the leader cannot revoke it.
 async fn forward(
     app: App,
     leader: u64,

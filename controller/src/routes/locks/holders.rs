@@ -29,7 +29,7 @@ use utoipa::PartialSchema;
 
 const HOLDERS_MAX: usize = 10;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of a relay. Longer than the request waits, since a timeout may close a connection used by saves.
+/// Timeout for asking another member. It is long, since a timeout may close a connection used by saves.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn route() -> Route {
@@ -72,8 +72,7 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Sums the key's waiters at all members, since followers queue waits that they cannot forward. A member that
-/// does not answer counts as zero.
+/// Sums the key's waiters at all members that answer, since followers queue waits that they cannot forward.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

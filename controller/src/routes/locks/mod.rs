@@ -206,7 +206,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 
 /// Returns true if a request should propose its claim once before it joins the queue.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // In a batch, a follower always tries, since it may not have applied the caller's own release yet.
+    // A batched call cannot queue, so a follower always tries: it may not have applied the last release yet.
     let is_unsure = !may_queue && leader_id(app) != Some(app.store.id());
     is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
 }
@@ -292,7 +292,7 @@ async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     }
 }
 
-/// Converts the outcome of a single renewal to its equivalent in a round.
+/// Converts the outcome of a single lock's renewal to the form that a batched renewal returns.
 fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
     match outcome {
         Outcome::Locked { lease, .. } => Some(RenewOutcome::RenewedFor(lease.expiry_ms)),
@@ -332,7 +332,7 @@ pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<Rel
     Ok(released)
 }
 
-/// Withdraws a claim, and reports whether it held the key.
+/// Withdraws a lock request by its claim id, and reports whether it held the key.
 async fn withdraw(
     State(app): State<App>,
     caller: Caller,

@@ -17,8 +17,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often a queued request checks whether another of its attempts holds the key. It polls because wakeups
-/// would wake the whole queue.
+/// How often a waiter checks if another of its attempts holds the key. Wakeups would wake the whole queue.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
@@ -60,7 +59,7 @@ pub async fn wait_here(
     let mut freed =
         app.wakeups.subscribe(Topic::Key { namespace: key.namespace.clone(), name: key.name.clone() });
     let mut until = pin!(until);
-    // After a refusal, wait for a change: a kept key looks free between two backends but is refused.
+    // After a refusal, wait for a change: a kept-running key looks free between backends, but is refused.
     let mut was_refused = false;
     loop {
         ticket.offer(attempt.offer());

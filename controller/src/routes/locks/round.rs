@@ -1,4 +1,4 @@
-//! Renews many locks by one request, in the [rounds](holdfast_state::log::RenewalPlan) that drones have too.
+//! Renews many locks in one request, as a [renewal round](holdfast_state::log::RenewalPlan) like a drone's.
 
 use super::attempt::claim_id;
 use super::renewal_of;
@@ -20,7 +20,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, RenewalPlan};
 use std::collections::BTreeMap;
 
-/// Maximum concurrent single renewals, for locks that belong to another round.
+/// Maximum locks renewed one by one at a time, because they belong to another renewal round.
 const SINGLE_RENEWALS_MAX: usize = 32;
 
 pub fn route() -> Route {

@@ -84,7 +84,7 @@ struct Removal {
     is_stolen: bool,
 }
 
-/// Removes a machine. Removes its member first, so that a retry still finds the machine and can finish.
+/// Removes a machine. Removes its Raft member first, so that a retry still finds the machine and can finish.
 async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal) -> Result<(), Failure> {
     if let Some(member) = app.store.status().members.iter().find(|member| runs(machine, member)) {
         if how.accepts_loss {

@@ -10,17 +10,14 @@ const HEAD: &str = "# HTTP reference
 Each controller serves this description as OpenAPI 3.1 at `/ctrl/openapi.json`. [sockets.md](sockets.md) describes the messages
 on the WebSockets.";
 
-/// The elements of an array; none if it is absent.
 pub fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// The fields of an object; none if it is absent.
 pub fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
 }
 
-/// Method, path and description of each operation.
 pub fn operations(document: &Value) -> impl Iterator<Item = (String, &str, &Value)> {
     entries(&document["paths"]).flat_map(|(path, methods)| {
         entries(methods).map(|(method, operation)| (method.to_uppercase(), path.as_str(), operation))
@@ -40,7 +37,7 @@ fn link(heading: &str) -> String {
     format!("[{heading}](#{anchor})")
 }
 
-/// Empty without rows.
+/// Formats a Markdown table, or nothing if there are no rows.
 fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
     let row = |cells: [String; N]| format!("| {} |", cells.map(|cell| cell.replace('|', "\\|")).join(" | "));
     let rows = joined(rows.map(row), "\n");
@@ -51,7 +48,7 @@ fn name(name: &str, is_required: bool) -> String {
     format!("`{name}`{}", if is_required { " (required)" } else { "" })
 }
 
-/// A schema in few words.
+/// Describes a schema's type in a few words.
 fn kind(schema: &Value) -> String {
     if let Some((_, name)) = line(&schema["$ref"]).rsplit_once('/') {
         return link(name);
@@ -130,7 +127,7 @@ fn operation(method: &str, path: &str, operation: &Value) -> [String; 7] {
     ]
 }
 
-/// The rows for the fields of an object, with those of the objects that it is made of.
+/// Returns a table row for each field of an object, including those of the objects that it is made of.
 fn fields(document: &Value, schema: &Value) -> Vec<[String; 3]> {
     if let Some(place) = line(&schema["$ref"]).strip_prefix('#') {
         return fields(document, document.pointer(place).unwrap());

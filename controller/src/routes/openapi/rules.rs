@@ -189,7 +189,7 @@ pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     save["not"] = both_given("checkpoint", "give_to");
     add("save", "SaveFiles", &["checkpoint", "give_to"], save);
 
-    // A save without a checkpoint's name is forgotten by its id.
+    // The `forget` route also accepts a save id, for a retained save that has no checkpoint name.
     let mut name_or_id = checkpoint();
     name_or_id["type"] = json!("string");
     name_or_id.as_object_mut().and_then(|rules| rules.remove("not"));

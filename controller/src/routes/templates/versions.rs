@@ -180,7 +180,7 @@ async fn start_trial(
 async fn withdraw_trial(State(app): State<App>, PathArgs(name): PathArgs<String>, write: Write) -> Updated {
     check_name("name", &name)?;
     write.no_body()?;
-    // Propose even without a trial, so that a retry gets the recorded response.
+    // Propose even if no version is on trial, so that a retry gets the recorded response.
     let version =
         app.read(Consistency::Linearizable).await?.view.trial(&name)?.map_or(0, |trial| trial.version);
     update(&app, Command::EndTrial { name, version, releases: false }, write).await
@@ -232,7 +232,7 @@ async fn roll_back(
     if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
         check_files_remain(&view, &name, &target.template)?;
     }
-    // Propose even without a target, so that a retry gets the recorded response.
+    // Propose even without a version to roll back to, so that a retry gets the recorded response.
     let from = from.unwrap_or(current);
     let cause = cause.as_deref().map(message);
     let command = if spare_keys {
