@@ -37,7 +37,6 @@ fn kind_of(problem: &Problem) -> &str {
     problem.r#type.as_deref().unwrap_or("error").trim_start_matches(PROBLEM_PREFIX)
 }
 
-/// Formats an ACME problem document, quoting the CA.
 pub(crate) fn describe(problem: &Problem) -> String {
     let nested = problem.subproblems.iter().filter_map(|nested| nested.detail.as_deref());
     let details: Vec<_> = problem.detail.as_deref().into_iter().chain(nested).collect();
@@ -65,8 +64,7 @@ impl From<Error> for AcmeError {
                 match kind_of(&problem) {
                     "accountDoesNotExist" => Self::AccountGone(reason),
                     "unauthorized" => Self::Unauthorized(reason),
-                    // `orderNotReady` and `conflict` mean that the previous lease holder's request won a
-                    // race.
+                    // `orderNotReady` and `conflict` mean that another controller's request won a race.
                     "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
                         Self::Deferred { reason, retry_after: None }
                     }

@@ -19,8 +19,8 @@
 //! 2. The exit code is 0 for success, 1 if refused or failed, 2 for misuse, 3 if no controller responds.
 //! 3. If the reader of stdout goes away, the command ends silently.
 //! 4. `run` and `keys exec` exit with the exit code of the command that they run.
-//! 5. No process that `dev` starts outlives it. If `dev` is killed, its controllers are killed too; its drones get SIGTERM,
-//!    end their backends, and then end.
+//! 5. No process that `dev` starts outlives it. If `dev` is killed, its controllers are killed too; its
+//!    drones get SIGTERM, end their backends, and then end.
 
 mod args;
 mod commands;

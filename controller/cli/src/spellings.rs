@@ -11,7 +11,7 @@ use holdfast_settings::duration_ms;
 /// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // A mistyped duration must not override a key from the environment, or the command would run unlocked.
+    // With a key from the environment, a mistyped `--wait` value must not become the key: the wrong lock.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };

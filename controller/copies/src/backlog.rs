@@ -1,7 +1,7 @@
 //! The keys that a replica must still catch up on, and the log index up to which it is complete. No IO.
 //!
-//! A key that is saved again moves to the end of the log of required saves, so a partial scan can miss it.
-//! The index therefore advances only when a scan has reached the end.
+//! The log of required saves names the save that every replica must have of each key. A key that is saved
+//! again moves to its end, so a partial scan can miss the key. Only a full scan therefore advances the index.
 
 use crate::error::ReplicaError;
 use crate::raft::key_text;
@@ -61,7 +61,7 @@ impl Backlog {
         let new = Lacking { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // Reset the floor: the new save may replace the lost one, which then holds nothing back.
+            // Reset `floor`: the new save may supersede the lost one, which then no longer limits progress.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);
@@ -126,12 +126,11 @@ impl Backlog {
         self.queue.insert((now + pause, key));
     }
 
-    /// Returns why the replica is stuck, if it is.
     pub fn problem(&self) -> Option<String> {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Returns the progress, and the index to resume from after a restart, which lost saves also hold back.
+    /// Returns the progress, and the log index to resume from after a restart, which is before any lost save.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

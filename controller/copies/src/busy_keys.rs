@@ -1,7 +1,7 @@
 //! Tracks busy keys, which are saved too often to keep their superseded saves for an hour. No IO or clock.
 //!
-//! A busy key is collected up to a save that this replica has had for a minute. That is too short for a slow
-//! reader, so saves that clients have opened are still kept for an hour, even if those clients pause.
+//! A busy key's garbage is collected up to a save that this replica has had for a minute. That is too short
+//! for a slow reader, so saves that clients have opened are still kept for an hour, even if they pause.
 
 use holdfast_types::KeyConfig;
 use holdfast_types::files::SaveId;
@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The number of new saves that makes a key busy, and justifies a collection, which reads every kept save.
+/// New saves after which a key is busy, and worth a garbage collection, which reads every kept save.
 pub(crate) const BUSY_SAVES: u64 = 500;
-/// How long a reader has to open a former head save, or to reopen it after this controller starts.
+/// How long a reader has to open a just superseded save, or to reopen it after this controller starts.
 pub(crate) const BUSY_DELAY: Duration = Duration::from_secs(60);
 const OPENED_FOR: Duration = Duration::from_secs(3_600);
 /// Maximum number of opened saves per key. At about 32 objects each, they pin a few thousand files.
@@ -19,14 +19,14 @@ const OPENED_MAX: usize = 128;
 
 #[derive(Default)]
 pub(crate) struct BusyKeys {
-    /// Each busy key's anchor save, and since when this replica has had it.
+    /// For each busy key, the save before which garbage is collected, and since when this replica has had it.
     anchors: BTreeMap<KeyConfig, (SaveId, Instant)>,
     /// The saves whose manifests clients have read, oldest first. Kept for all keys, as any may get busy.
     opened: BTreeMap<KeyConfig, VecDeque<(SaveId, Instant)>>,
 }
 
 impl BusyKeys {
-    /// Schedules a key's collection. Returns false, and keeps the earlier anchor, if one is scheduled.
+    /// Schedules garbage collection up to the save `anchor`. Returns false if the key is already scheduled.
     pub fn schedule(&mut self, key: &KeyConfig, anchor: SaveId, now: Instant) -> bool {
         let is_new = !self.anchors.contains_key(key);
         if is_new {
@@ -35,7 +35,7 @@ impl BusyKeys {
         is_new
     }
 
-    /// Returns the keys to collect, with their anchors. Each stays due until [`Self::finish`].
+    /// Returns the keys to garbage-collect, each up to a save. A key stays due until [`Self::finish`].
     pub fn due(&self, now: Instant) -> Vec<(KeyConfig, SaveId)> {
         let due = self.anchors.iter().filter(|(_, (_, since))| now - *since >= BUSY_DELAY);
         due.map(|(key, (anchor, _))| (key.clone(), *anchor)).collect()

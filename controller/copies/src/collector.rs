@@ -24,12 +24,12 @@ use tokio::time::Instant;
 
 /// How long an object outlives its last use, so that a download or an export that has begun can finish.
 const DELAY: Duration = Duration::from_secs(3_600);
-/// The shorter [`DELAY`] while the disk is low on space. The reclaimer does not wait at all.
+/// The shorter [`DELAY`] while the disk is low on space. [`crate::reclaimer`] does not wait at all.
 const SHORT_DELAY: Duration = Duration::from_secs(60);
 /// How long a collection may block its key's new saves while it waits for a save in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
-/// The interval between checks of busy keys, and so between retries, which may block a key's saves.
+/// The interval between checks of often-saved keys, and so between retries, which may block a key's saves.
 const BUSY_TICK: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
 /// The batch size for deletions, so that a large collection is not mistaken for a hung disk.
@@ -37,11 +37,12 @@ const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
-    /// Keys to collect by log index, each with its anchor and arrival time. A moved key has no anchor.
+    /// Keys to collect, by log index. Each has its anchor, the save before which garbage is deleted, and the
+    /// time it was queued. A key that moved to another store has no anchor.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The index of each key in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
-    /// The indexes of the anchors that are deletions, which are collected without delay.
+    /// The indexes in `anchors` of keys whose files were deleted, which are collected without delay.
     deletions: BTreeSet<u64>,
     /// Idle keys, by the time at which their next kept save expires.
     expiries: BTreeSet<(Instant, KeyConfig)>,
@@ -61,7 +62,7 @@ impl Collector {
         Self { completer, queues: Mutex::default(), busy_keys: Mutex::default() }
     }
 
-    /// Queues a committed save that this replica has. A queued key keeps its anchor, unless it is deleted.
+    /// Queues a key for collection up to a committed save. Only a deletion replaces an earlier queued save.
     pub fn note_save(&self, key: &KeyConfig, required: &RequiredSave) {
         if let Some(save) = required.save {
             self.schedule_if_busy(key, save);
@@ -137,7 +138,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Reschedule in case the key was last saved meanwhile. The follower handles a missing head.
+                // Reschedule, since the key may never be saved again, unless its newest save is missing.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
                 {
@@ -150,7 +151,7 @@ impl Collector {
     async fn collect_busy(&self, key: &KeyConfig, anchor: SaveId) -> Result<()> {
         let completer = &*self.completer;
         let raft = &completer.raft;
-        // Do not collect at an old format level, where other members may not announce their readers.
+        // Do not collect at an old format level, where members may not report which saves are being read.
         let may_collect = raft.epoch()?.is_some() && raft.view().format_level()? >= FORMAT_LEVEL_MIN;
         if !may_collect || completer.find_whole(key, anchor).await?.is_none() {
             return Ok(());
@@ -172,7 +173,7 @@ impl Collector {
         }
         loop {
             tokio::time::sleep(TICK).await;
-            // Collect nothing before a take-over: the directory may be all that is left of another cluster.
+            // Collect nothing until this cluster owns the store: it may be all that remains of another.
             if let Ok(Some(epoch)) = self.completer.raft.epoch() {
                 self.collect_due(epoch).await;
             }
@@ -234,7 +235,7 @@ impl Collector {
         }
     }
 
-    /// Pops the next due anchor. Skips deletions queued after `began`, so a failure is not retried at once.
+    /// Pops the next key due for collection. Skips deletions queued after `began`, to delay their retries.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -271,7 +272,7 @@ impl Collector {
         let mut again_in_ms = None;
         if let Some(anchor) = anchor {
             again_in_ms = self.delete_garbage(key, anchor, &collecting.being_read, self.delay()).await?;
-            // Reset the count, so that a key is busy only if it gains its saves between two collections.
+            // Reset the count, so that only saves between two collections make a key count as busy.
             if let Some(usage) = completer.own.state.lock().contents.usage_mut(&folder_of(key).path()) {
                 usage.new_saves = 0;
             }

@@ -1,4 +1,5 @@
-//! Completes saves in this replica, for a commit or to catch up, and synchronises that with collections.
+//! Completes saves in this replica by fetching their missing objects, for a commit or to catch up. It
+//! synchronises that with garbage collection.
 
 use crate::error::{ReplicaError, Result};
 use crate::fetcher::{Fetcher, Fetching};
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long a confirmation waits for its key. After that the work continues, and the proposer retries.
+/// How long a request to confirm a save waits. After that the work continues, and the requester retries.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a key's state is cached after its last use.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
@@ -39,16 +40,16 @@ pub(crate) struct Completer {
     keys: Mutex<HashMap<KeyConfig, (Arc<KeyWork>, Instant)>>,
 }
 
-/// A collection in progress. It allows deleting the key's objects, except those that a new save needs.
+/// A garbage collection in progress. It allows deleting the key's objects, except those a new save needs.
 pub(crate) struct Collecting {
-    /// The saves before the anchor that the collection must spare for their readers.
+    /// The superseded saves that the garbage collection must spare, because they are being read.
     pub being_read: Vec<SaveId>,
     deleting: Deleting,
     _permit: KeyPermit,
 }
 
 impl Collecting {
-    /// Returns true if a new reader has stopped the collection, so that further deletions fail.
+    /// Returns true if a new reader has stopped the garbage collection, so that further deletions fail.
     pub fn was_stopped(&self) -> bool {
         self.deleting.was_stopped()
     }
@@ -276,9 +277,9 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// Returns which replicas must lack a protected save for it to be missing: all, since only one may have
-    /// it. A majority suffices for an earlier epoch's save after a full search, as a restore can name lost
-    /// saves.
+    /// Returns which replicas must lack a checkpoint or undo save for it to count as missing: all, since only
+    /// one may have it. For an earlier epoch's save, a majority suffices after one full search, because a
+    /// restored cluster's records can name saves that are lost.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
@@ -288,8 +289,8 @@ impl Completer {
         }
     }
 
-    /// Begins a collection, blocking the key's new saves for up to `wait` until those in progress end. A
-    /// collection without an `anchor` ignores readers.
+    /// Begins a garbage collection of saves before `anchor`, blocking the key's new saves for up to `wait`
+    /// until those in progress end. Without an `anchor`, it ignores readers.
     pub async fn begin_collection(
         &self,
         key: &KeyConfig,
@@ -301,7 +302,7 @@ impl Completer {
             work.wait_for(|state| state.request_collection().then_some(())).await;
             let _permit = work.permit(KeyStep::Collection);
             let being_read = work.wait_for(|state| state.begin_collection(anchor, Instant::now())).await;
-            // All tasks share one thread, so no completion begins in between.
+            // All tasks share one thread, so no save can begin between the wait above and this line.
             Some(Collecting { being_read, deleting: self.own.begin_deleting(folder_of(key))?, _permit })
         };
         let begun = timeout(wait, begin).await.ok().flatten();

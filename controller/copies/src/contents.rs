@@ -96,7 +96,7 @@ impl Contents {
         self.index.remove(&content);
     }
 
-    /// Resets a folder's growth after a collection. `seen` is its usage from before the collection.
+    /// Resets a folder's growth counters after a garbage collection. `seen` is its usage from before that.
     pub fn note_collected(&mut self, folder: &str, seen: FolderUsage) {
         if let Some(usage) = self.folders.get_mut(folder) {
             usage.new_bytes = usage.new_bytes.saturating_sub(seen.new_bytes);

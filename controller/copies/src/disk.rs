@@ -24,7 +24,7 @@ const CHECKSUM_ATTRIBUTE: &str = "user.holdfast.xxh3";
 /// After each piece the writer pauses for as long as the piece took, up to `REST_MAX`.
 const PIECE_BYTES: usize = 256 << 10;
 const REST_MAX: Duration = Duration::from_millis(5);
-/// The cap on the reserve, which is a tenth of the file system's bytes and inodes that is left to others.
+/// The cap on the reserve: the tenth of the file system's bytes and inodes that the replica leaves free.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
 
@@ -37,11 +37,11 @@ pub(crate) struct Disk {
 pub(crate) struct Space {
     /// The free bytes beyond the reserve. 0 if either bytes or inodes are down to their reserve.
     pub room_bytes: u64,
-    /// The smaller room for large objects, so that one oversized upload leaves room for other keys.
+    /// The smaller free space for large objects, so that one oversized upload cannot block other keys.
     pub bulk_room_bytes: u64,
-    /// The part of the room that only small objects may use.
+    /// The part of `room_bytes` that only small objects may use.
     pub small_only_bytes: u64,
-    /// How much of the reserve is used.
+    /// How many bytes of the reserve, the space that should stay free, are in use.
     pub overdrawn_bytes: u64,
     /// The free inodes beyond the reserve.
     pub room_inodes: u64,

@@ -52,7 +52,6 @@ impl From<ReplicaError> for FilesError {
     }
 }
 
-/// Formats the failed members and their errors as one message.
 pub(crate) fn reasons<'a>(errors: impl IntoIterator<Item = (&'a u64, &'a ReplicaError)>) -> String {
     let reasons = errors.into_iter().map(|(member, error)| format!("controller {member}: {error}"));
     reasons.collect::<Vec<_>>().join("; ")

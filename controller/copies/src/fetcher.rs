@@ -22,11 +22,11 @@ use tokio::time::Instant;
 
 /// Maximum number of saves fetched at a time. Each holds its manifest and one more object in memory.
 const FETCHES_MAX: usize = 8;
-/// The cooldown after a large fetch, as a multiple of its duration. It is longer while live saves arrive.
+/// The pause after a large fetch, as a multiple of its duration. It is longer while clients upload saves.
 const COOLDOWN_FACTOR: u32 = 1;
 const LIVE_COOLDOWN_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_millis(500);
-/// How long after a live save the longer cooldown applies, since more saves are expected.
+/// How long after a client's save fetches use the longer pause, since more saves are expected.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
 pub(crate) struct Fetching {
@@ -59,8 +59,8 @@ impl Fetching {
         let send = |member| {
             let reply =
                 self.peers.request(member, request.clone(), Bytes::new()).map(move |reply| match reply {
-                    // Distrust a miss from a new directory: the old one may have given the object to a
-                    // replica already asked.
+                    // Distrust "not found" from a member's replaced directory: its old one may have passed
+                    // the object to a replica that was asked earlier.
                     Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
                         Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
                     }

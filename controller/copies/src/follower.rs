@@ -1,4 +1,4 @@
-//! Follows the log of required saves, and completes each in this replica.
+//! Follows the log of the saves that every replica must have, and fetches each into this replica.
 
 use crate::backlog::Backlog;
 use crate::collector::Collector;

@@ -1,4 +1,4 @@
-//! Checks a newly opened directory against its marker. The replica serves meanwhile, but is not complete.
+//! Checks a newly opened directory against its marker file. It serves meanwhile, but counts as incomplete.
 //!
 //! Every object must be checked, since any may have been lost while the controller was stopped. Handing a job
 //! to a disk thread costs more than checking a small key, so each job takes many keys.
@@ -26,7 +26,7 @@ const PREFIX_BYTES: u64 = 16 << 10;
 const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Corrects the marker's size, and rechecks every key if a save that the marker claims is missing.
+/// Corrects the size in the marker file, and rechecks every key if a save that it vouches for is missing.
 pub(crate) async fn inspect(completer: &Completer) {
     let own = &completer.own;
     until_done(own, async || {
@@ -118,7 +118,7 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
         let Some(head) = required.save else { continue };
         heads.push((key, head.id));
         for save in completer.raft.protected_saves(key)? {
-            // A missing protected save may be missing everywhere, so only make the follower search for it.
+            // A checkpoint or undo save may be lost everywhere, so only rewind the progress to search for it.
             if completer.find_whole(key, save).await?.is_none() {
                 let marker = &mut completer.own.state.lock().marker;
                 marker.complete = marker.complete.min(required.index.saturating_sub(1));

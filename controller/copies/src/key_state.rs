@@ -7,8 +7,8 @@
 //!    └───────── end_collection ──────┴────────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Saves are completed in every phase but `Draining`. Each completion therefore either ends before a
-//! collection lists the key's objects, or begins while that collection records which objects to spare.
+//! A save's missing objects can be fetched ("completion") in every phase but `Draining`. So a completion ends
+//! before a garbage collection lists the key's objects, or begins while it records what to spare.
 
 use holdfast_files::{Completed, ObjectName};
 use holdfast_types::files::SaveId;
@@ -16,15 +16,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of proposers waiting for one key, so that a lagging key cannot fill the shared window.
+/// Limit on commits waiting for one key, so that a lagging key cannot take all of a peer's request slots.
 const PROPOSERS_MAX: usize = 4;
-/// How long a proposer retries a save before it is urgent, since no majority forms without this replica.
+/// How long a commit retries a save before it is urgent, since no majority forms without this replica.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of saves that are cached as complete, and of saves that are held for readers.
 const SAVES_MAX: usize = 1_024;
-/// How many recent save summaries are cached, so that the follower need not reread a busy key's head.
+/// How many recent save summaries are cached, so that catching up need not reread a key's newest save.
 const RECENT_MAX: usize = 3;
-/// The longest time for which reads of objects shared with later saves can extend a save's hold.
+/// How long a save can stay protected for readers through reads of objects that later saves share.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only an outside process can remove it meanwhile,
 /// which could equally happen just after the confirmation.
@@ -34,7 +34,7 @@ const FOUND_FOR: Duration = Duration::from_millis(250);
 enum Phase {
     #[default]
     Open,
-    /// A collection is waiting for the completions in progress, and no new completion may begin.
+    /// A garbage collection is waiting for the saves being fetched or written, and no other may begin.
     Draining,
     /// Any save before `anchor` may be deleted unless `spared`. Without an anchor, readers are ignored.
     Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
@@ -58,7 +58,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     AlreadyWhole,
-    /// The proposer has a slot until [`KeyState::release_proposer`].
+    /// The request to commit a save has a slot until [`KeyState::release_proposer`].
     Admitted,
     TooMany,
 }
@@ -81,12 +81,12 @@ pub(crate) struct KeyState {
     completions: usize,
     is_completing_head: bool,
     proposers: usize,
-    /// The last save that a proposer has had to wait for, and since when.
+    /// The last save whose commit has had to wait for this replica, and since when.
     requested: Option<(SaveId, Instant)>,
     is_urgent: bool,
     whole: BTreeSet<SaveId>,
     found: Option<FoundObjects>,
-    /// Counts the calls of [`Self::forget`], so that a completion can detect an invalidation.
+    /// Counts the calls of [`Self::forget`], so that work in progress can detect cleared caches.
     resets: u64,
     recent: VecDeque<Completed>,
     holds: BTreeMap<SaveId, Hold>,
@@ -179,7 +179,6 @@ impl KeyState {
         self.recent.truncate(RECENT_MAX);
     }
 
-    /// Returns the cached summary of a recently completed save.
     pub fn summary(&self, save: SaveId) -> Option<Completed> {
         self.recent.iter().find(|it| it.save.id == save && self.is_whole(save)).cloned()
     }
@@ -203,9 +202,8 @@ impl KeyState {
         Some(save) <= self.dropped_up_to
     }
 
-    /// Records a read. The start of a manifest holds its save, and any read extends the holds of saves that
-    /// may need the object. Returns true if the running collection must stop, since it does not spare the
-    /// save.
+    /// Records a read. Reading a manifest's start protects its save, and any read prolongs the protection of
+    /// saves that may need the object. Returns true if the running garbage collection must stop for it.
     pub fn note_read(&mut self, object: ObjectName, offset: u64, now: Instant, hold: Duration) -> bool {
         let until = now + hold;
         self.holds.retain(|_, hold| hold.until > now);
@@ -232,7 +230,7 @@ impl KeyState {
         self.holds.iter().filter(move |(_, hold)| hold.until > now).map(|(save, _)| *save)
     }
 
-    /// Starts draining for a collection, unless another runs. If true, call [`Self::end_collection`] later.
+    /// Blocks new saves for a garbage collection, unless one runs. If true, call [`Self::end_collection`].
     pub fn request_collection(&mut self) -> bool {
         let is_free = self.phase == Phase::Open;
         if is_free {
@@ -248,7 +246,7 @@ impl KeyState {
         }
         let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
         self.phase = Phase::Collecting { anchor, spared: spared.clone() };
-        // Invalidate the caches: a save confirmed from cache would not pin its objects.
+        // Clear the caches: a save confirmed from them would not protect its objects from deletion.
         self.forget();
         Some(spared)
     }

@@ -18,7 +18,6 @@ pub(crate) enum KeyStep {
     Collection,
 }
 
-/// A guard that ends its step when it is dropped.
 pub(crate) struct KeyPermit(Arc<KeyWork>, KeyStep);
 
 impl KeyWork {

@@ -16,8 +16,8 @@
 //! Invariants:
 //!
 //! 1. A replica stores a manifest and confirms its save only after syncing every object that the save needs.
-//! 2. A replica that publishes a log index has every required save up to it, or a later one of the same key,
-//!    unless no member has it.
+//! 2. A replica that reports a log index as complete has every save required up to it, or a later one of the
+//!    same key, unless no member has that save.
 //! 3. A replica that cannot respond is an error, and never counts as empty.
 //! 4. A replica deletes only objects that a committed save has superseded, and none of a save it confirms.
 //! 5. No failing disk or member ties up the Raft node's threads or connections, or unbounded memory.

@@ -92,7 +92,7 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Once the registration is applied, so is every save that an earlier directory confirmed.
+            // Wait until the log records this directory, and so every save that its predecessor confirmed.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }
@@ -118,7 +118,7 @@ impl LocalReplica {
         self.collector.note_client_read(folder, name, offset);
     }
 
-    /// Starts an operator's scrub, and returns once the marker on the disk records it.
+    /// Starts a check of all objects that an operator requested, and returns once the marker file records it.
     async fn begin_verification(&self) {
         let state = &self.own.state;
         state.lock().marker.is_verifying = true;
@@ -133,7 +133,7 @@ impl LocalReplica {
         }
     }
 
-    /// Retries a request if the replica is full. Waits between attempts, as a completion blocks collection.
+    /// Retries a request if the replica is full. Waits outside the request, which blocks garbage collection.
     async fn handle_with_room(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let mut retries = 0..FULL_RETRIES;
         loop {

@@ -1,4 +1,5 @@
-//! Opens the directory, detects its replacement, and keeps its marker and claims consistent with the log.
+//! Opens the replica's directory, detects its replacement, and keeps its marker file and ownership claims
+//! consistent with the Raft log.
 
 use crate::completer::Completer;
 use crate::disk::{Disk, replace_file, unless_missing};
@@ -29,7 +30,7 @@ const TICK: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often changed progress is written to the marker. The write also detects a recovered disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// The back-off between requests for earlier claims, since the member that has them may be down.
+/// The back-off between requests for former owners' claims, since the member that has them may be down.
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Proposes this member's directory id whenever it differs from the id that the log records.
@@ -87,7 +88,7 @@ struct Maintenance<'a> {
     completer: &'a Completer,
     cluster_id: String,
     directory: DirectoryId,
-    /// The claimed epoch, and the log index that the replica must reach to have caught up in that epoch.
+    /// The epoch in which this cluster owns the store, and the log index at which the replica has caught up.
     owned: Option<(u64, u64)>,
     lock: File,
 }
@@ -103,7 +104,7 @@ fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
     Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
 }
 
-/// Returns an unmarked directory's size once it is stable, since a running `rm -r` could still empty it.
+/// Returns the size of a directory without a marker file once it is stable: an `rm -r` may be running.
 fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     let bytes = disk.measure()?;
     let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
@@ -149,7 +150,7 @@ fn open_directory(
     }
     let mut measured_bytes = None;
     if opening.needs_size(&new) {
-        // Include claims and probes, which the markers of version 0.5 count too.
+        // Include ownership claims and write probes, which version 0.5 counts in the marker's size too.
         let others = [disk.list(&Folder::Owners.path())?, disk.list(&Folder::Probes.path())?].concat();
         measured_bytes = Some(disk.measure()? + others.iter().map(|(_, size)| size).sum::<u64>());
     }
@@ -230,7 +231,7 @@ impl<'a> Maintenance<'a> {
         };
         let (lock, written) = own.on_disk(Small, open).await?;
         let mut maintenance = Self { completer, cluster_id, directory: written.id, owned: None, lock };
-        // Write the claim before opening, or the store could appear to have no owner.
+        // Write this cluster's ownership claim before opening, or the store could appear to have no owner.
         maintenance.check_claims().await?;
         maintenance.follow_epoch().await?;
         own.state.lock().closed_because = None;
@@ -279,7 +280,7 @@ impl<'a> Maintenance<'a> {
             note(&written);
             own.state.lock().written = written;
             self.check_claims().await?;
-            // Forget a claim that was deleted from the disk, so that it is written again.
+            // Forget an ownership claim that was deleted from the disk, so that it is written again.
             self.owned.take_if(|(epoch, _)| own.state.lock().epoch < *epoch);
             self.completer.forget_idle_keys();
         }
@@ -328,7 +329,7 @@ impl<'a> Maintenance<'a> {
             *caught_up_at = record.last_index();
         }
         let state = &mut *self.completer.own.state.lock();
-        // Judge by the marker's index, which a lost save holds back, since another directory may yet have it.
+        // Use `marker.complete`, which stops before a lost save, since another directory may yet have it.
         let was_complete =
             state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
         state.marker.voters =
@@ -337,8 +338,8 @@ impl<'a> Maintenance<'a> {
     }
 }
 
-/// Checks that the disk still has its folders and the `written` marker, and writes `new`. Returns the marker
-/// that is on the disk. Blocks.
+/// Checks that the disk still has its folders and the `written` marker file, and writes `new`. Returns the
+/// marker that is then on the disk. Blocks.
 fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marker>) -> io::Result<Marker> {
     if read_marker(disk)?.as_ref() != Some(&written) {
         return Err(io::Error::other("it has been emptied or replaced"));
@@ -358,7 +359,7 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     if consent.exists() {
         own.state.lock().marker.is_unannounced = false;
         if !written.is_unannounced {
-            // Remove the consent, so that it cannot cover a later loss. Other writes report a failure.
+            // Remove the operator's consent file, or it would cover a later loss. Other writes report errors.
             let _ = std::fs::remove_file(consent);
         }
     }
@@ -367,7 +368,7 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     Ok(if own.write_file(COPY_MARKER, new.text().as_bytes()).is_ok() { new } else { written })
 }
 
-/// Lets a directory that replaces another confirm saves, once enough voters have noted it.
+/// Lets a replacement directory confirm saves, once enough voters have recorded its id.
 pub(crate) async fn await_witnesses(completer: &Completer) {
     let own = &completer.own;
     while own.state.lock().marker.is_unannounced {
@@ -391,7 +392,7 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
-/// Copies the claims of earlier epochs, which identify a backup of the files as belonging to this store.
+/// Copies former owners' claims to the store, which identify a backup of the files as belonging to it.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {

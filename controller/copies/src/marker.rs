@@ -14,7 +14,7 @@ pub(crate) struct Marker {
     pub member: u64,
     /// The replica has every save up to this log index.
     pub complete: u64,
-    /// The keys that were last saved up to this index have been collected since.
+    /// The keys that were last saved up to this log index have been garbage-collected since.
     pub collected: u64,
     /// The total size of the replica's objects. It is remeasured whenever the directory is opened.
     pub bytes: u64,

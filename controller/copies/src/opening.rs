@@ -63,8 +63,8 @@ impl Opening {
         })
     }
 
-    /// Returns true if [`Self::next_marker`] needs the directory's size. Before a take-over, no log can say
-    /// whether a copied directory is complete.
+    /// Returns true if [`Self::next_marker`] needs the directory's size. Until this cluster owns the store,
+    /// only the size can show whether a copied directory is complete.
     pub fn needs_size(&self, new: &Marker) -> bool {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
@@ -101,9 +101,9 @@ impl Opening {
     }
 }
 
-/// Returns true if enough `witnesses` have recorded `member`'s new directory for it to confirm saves. The old
-/// directory and the other voters must not form a majority, or a take-over could trust them and miss those
-/// saves. A single voter needs no witness.
+/// Returns true if enough voters, the `witnesses`, have recorded `member`'s new directory for it to confirm
+/// saves. The old directory and the other voters must not form a majority, or a restored cluster could trust
+/// them and miss those saves. A single voter needs no witness.
 pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
     let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
     sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())

@@ -36,11 +36,11 @@ const FETCH_LANES: usize = 16;
 /// The problem that a directory reports until its first attempt to open has finished.
 pub(crate) const OPENING: &str = "it is not open yet";
 
-/// The objects that a running collection must not delete. Lives until the last deletion has finished.
+/// The objects that a running garbage collection must not delete. Lives until its last deletion has ended.
 #[derive(Default)]
 struct Pins {
-    /// Objects that saves have needed since the collection began. A deletion holds this lock, so only disk
-    /// threads may take it.
+    /// Objects that saves have needed since the garbage collection began. A deletion holds this lock, so only
+    /// disk threads may take it.
     names: Mutex<HashSet<String>>,
     is_stopped: AtomicBool,
 }
@@ -72,7 +72,7 @@ impl Drop for Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectSource {
     Client,
-    /// A fetched object. It may use all room, since it must fit here too, and equal objects are hard-linked.
+    /// An object from another replica. It may use all free room, and is hard-linked to an equal object.
     OtherReplica,
 }
 
@@ -89,22 +89,19 @@ pub(crate) struct PendingWrite {
 pub(crate) struct DirectoryState {
     /// The current marker, which is written to the disk periodically.
     pub marker: Marker,
-    /// The marker as last written to the disk.
     pub written: Marker,
     pub progress: Progress,
-    /// The log index as of which the written marker has the voters. Published progress is capped at it.
+    /// The log index as of which the marker file on disk lists the voters. Reported progress is capped at it.
     pub noted_index: u64,
-    /// The latest epoch claimed in this directory. `foreign_epoch` is another cluster's latest.
+    /// The latest epoch in which a cluster claimed this directory. `foreign_epoch` excludes this cluster.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
     pub contents: Contents,
     /// The most room that a refused write has needed since the reclaimer's last pass.
     pub wanted_room_bytes: Option<u64>,
-    /// Why the replica cannot become complete.
     pub stuck_because: Option<String>,
     pub has_checksums: bool,
-    /// Why the directory is not open.
     pub closed_because: Option<String>,
     /// The size that a directory without a marker had at the last attempt to open it.
     pub unmarked_bytes: u64,
@@ -129,7 +126,6 @@ pub(crate) struct ReplicaDirectory {
     pub opened: watch::Sender<Option<DirectoryId>>,
     /// Notified when an object fails its check, which starts a scrub.
     pub suspicion: Notify,
-    /// Notified when an operator requests a scrub.
     pub verification: Notify,
     fetch_lanes: [tokio::sync::Mutex<()>; FETCH_LANES],
     small_threads: Arc<Semaphore>,
@@ -229,7 +225,7 @@ impl ReplicaDirectory {
         Ok(space)
     }
 
-    /// Fails while this directory is an unannounced replacement, which must not confirm saves.
+    /// Fails while this directory replaces another and too few voters know, so that it must confirm no save.
     pub fn check_announced(&self) -> Result<()> {
         if !self.state.lock().marker.is_unannounced {
             return Ok(());
@@ -348,7 +344,7 @@ impl ReplicaDirectory {
         let object = (folder.clone(), name.to_owned());
         let class = SizeClass::of(&bytes);
         let is_fetched = source == ObjectSource::OtherReplica;
-        // Separate the lanes by size class, so that a small object never queues behind a large one.
+        // Use separate locks for each size class, so that a small object never queues behind a large one.
         let lane = &self.fetch_lanes[(2 * bytes.len() + class as usize) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
         let write = move |this: &Self, _: &Disk| {
@@ -432,7 +428,7 @@ impl ReplicaDirectory {
         fastest_sync
     }
 
-    /// Hard-links objects into `to`. Skips missing and damaged ones, which a later completion fetches.
+    /// Hard-links objects into `to`. Skips missing and damaged ones, which are later fetched from peers.
     pub async fn link(
         self: &Arc<Self>,
         from: &Folder,
@@ -517,7 +513,7 @@ impl ReplicaDirectory {
     pub async fn delete(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<()> {
         let folder = folder.clone();
         let pins = self.pins(&folder);
-        // Do not use the bulk threads, because a save may have to wait for the lock on the pins.
+        // Do not use the threads for large objects: a small save may wait for the lock that this holds.
         self.on_disk(Small, move |this, disk| {
             let path = folder.path();
             for name in names {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// The manifest comes from a client, and any other missing objects from the other replicas.
+    /// Stores a client's save: it sends the manifest, and other missing objects come from other replicas.
     Upload,
     CatchUp,
     /// Reads only manifests' summaries, which have their own checksums, without verifying the whole object.

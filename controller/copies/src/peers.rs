@@ -28,7 +28,6 @@ const REPLY_MARGIN: Duration = Duration::from_secs(15);
 /// The cooldown after a failed connect. Requests fail at once during it, and during the next attempt.
 const DIAL_PAUSE: Duration = Duration::from_millis(100);
 
-/// A successful reply, with its payload.
 pub(crate) type Replied = (Reply, Bytes);
 
 /// Bounds the requests in flight to one replica.

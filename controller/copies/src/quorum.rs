@@ -26,9 +26,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// How long an upload's confirmations can be reused for its commit. A proposal may take as long.
+/// How long replicas' confirmations of an upload can be reused for its commit, which may take as long.
 const CONFIRMED_FOR: Duration = Duration::from_secs(1);
-/// How long the notice of a read waits for a slot in a member's window.
+/// How long to try to tell another member that a client is reading a save, if its request slots are full.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Confirmed {
@@ -41,7 +41,7 @@ struct Confirmed {
 pub(crate) struct Quorum {
     pub peers: Arc<Peers>,
     pub local: Option<Arc<LocalReplica>>,
-    /// The windows for small and for bulk requests to this controller's own replica.
+    /// The limits on small and on large requests in flight to this controller's own replica.
     windows: [Window; 2],
     /// The confirmations of recently uploaded manifests, oldest first.
     confirmed: Mutex<VecDeque<Confirmed>>,
@@ -107,7 +107,7 @@ impl Quorum {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
                     let replica = ReplicaId { member, directory };
-                    // Reload the directories: this one may have registered after the request began.
+                    // Reload the voters' directory ids: this one may be newer than the request.
                     if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }
@@ -140,7 +140,7 @@ impl Quorum {
         self.store(Request::Put { folder, name }, bytes).await.map(drop)
     }
 
-    /// Completes a save on a majority. `manifest` is empty if the replicas have it or can fetch it.
+    /// Stores a whole save on a majority. `manifest` is empty if the replicas have it or can fetch it.
     pub async fn complete(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
         self.store(Request::Complete { folder, save }, manifest).await
     }

@@ -52,7 +52,7 @@ impl dyn RaftNode {
         Ok(self.view().owned_files_store(CLUSTER_STORE)?.map(|store| store.epoch))
     }
 
-    /// Returns a key's saves that are never collected: its checkpoints, and the save of its undo.
+    /// Returns a key's saves that are never deleted: checkpoints, and the one that undoes a failed start.
     pub(crate) fn protected_saves(&self, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
         let mut saves = self.view().files(key)?.map(|record| record.checkpoints.ids()).unwrap_or_default();
         saves.extend(self.view().undo_point(key)?);

@@ -36,7 +36,7 @@ const GROWTH_PERCENT: u64 = 12;
 const LARGE_HISTORY_PERCENT: u64 = 1;
 /// The space to free beyond the refused write's need, since other writes compete for it.
 const MARGIN_BYTES: u64 = 1 << 20;
-/// How many of a key's newest manifests a lagging replica tries as the anchor.
+/// How many of a key's newest saves a lagging replica checks, to find a complete one to collect up to.
 const ANCHORS_MAX: usize = 8;
 
 pub(crate) struct Reclaimer {
@@ -87,7 +87,7 @@ impl Reclaimer {
         let own = &self.completer.own;
         let wanted = own.state.lock().wanted_room_bytes.take();
         let space = own.state.lock().space;
-        // Delete nothing before a take-over: the directory may be all that is left of another cluster.
+        // Delete nothing until this cluster owns the store: it may be all that is left of another cluster.
         if (wanted.is_none() && !space.is_short) || self.completer.raft.epoch()?.is_none() {
             return Ok(());
         }
@@ -99,7 +99,7 @@ impl Reclaimer {
             match self.drop_superseded(&path).await {
                 Ok(being_read) if !being_read.is_empty() => {}
                 Err(ReplicaError::Busy(_)) => is_exhausted = false,
-                // Treat a failure as collected too, since the collector retries the key.
+                // Reset the key's growth after a failure too, since the regular collector retries the key.
                 _ => own.state.lock().contents.note_collected(&path, usage),
             }
             let room_bytes = own.refresh_space().await?.room_bytes;
@@ -145,7 +145,7 @@ impl Reclaimer {
         Ok(None)
     }
 
-    /// Returns the saves that the anchor keeps as history, newest first.
+    /// Returns the earlier saves that the key's newest complete save keeps as history, newest first.
     fn history(&self, Anchored { anchor, .. }: &Anchored) -> Vec<SaveId> {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }

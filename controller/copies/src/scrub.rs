@@ -106,7 +106,7 @@ impl Scrubber<'_> {
             after = Some(key);
         }
         self.sweep_folders().await?;
-        // Give the follower time to report the incomplete keys before the scrub counts as done.
+        // Give the catch-up task time to report the incomplete keys before the scrub counts as done.
         sleep(CHECK_INTERVAL).await;
         let marker = &mut own.state.lock().marker;
         marker.is_verifying = false;
@@ -127,7 +127,7 @@ impl Scrubber<'_> {
         if let Some(save) = required.save
             && self.throttled(self.completer.catch_up(key, save)).await.is_err()
         {
-            // Hand the key to the follower, which reports it and keeps retrying.
+            // Hand the key to the catch-up task, which reports it and keeps retrying.
             let _ = self.to_verify.send(key.clone());
         } else {
             self.collector.note_save(key, &required);

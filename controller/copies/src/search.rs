@@ -27,7 +27,6 @@ pub(crate) enum MissingOn {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// The content of the requested range.
     pub bytes: Bytes,
     /// The size of the whole object.
     pub size: u64,

@@ -46,7 +46,7 @@ pub struct ReplicaMetrics {
 }
 
 impl BuiltInStore {
-    /// Runs the store's thread until `stopping` is cancelled. Without `settings`, it only forwards.
+    /// Runs the store's thread until `stopping` is cancelled. Without `settings`, it has no replica itself.
     pub fn start(
         raft: Arc<dyn RaftNode>,
         settings: Option<ReplicaSettings>,
@@ -102,7 +102,6 @@ impl BuiltInStore {
         &self.thread
     }
 
-    /// Serves a connection that another member has opened.
     pub fn serve(&self, channel: Box<dyn Channel>) -> impl Future<Output = Result<()>> + Send + use<> {
         let local = self.quorum.local.clone();
         self.run(async move {

@@ -230,7 +230,6 @@ impl Survey {
     }
 }
 
-/// Describes why a replica is not complete.
 pub fn shortfall(copy: &CopyStatus) -> String {
     let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
     match &copy.problem {

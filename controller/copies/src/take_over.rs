@@ -24,13 +24,13 @@ use std::time::Duration;
 
 const OPENING_POLL: Duration = Duration::from_millis(500);
 const OPENING_POLLS_MAX: usize = 10;
-/// Allows half an hour for a copied directory, which has to be measured before it opens.
+/// Limit on polls for a copied directory, which is measured before it opens. They take half an hour.
 const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
 /// Maximum number of keys that a plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
 const SCAN_ROWS: usize = 256;
-/// How often a key's adoption is proposed. It is refused if the voters have changed meanwhile.
+/// How often recording a key's adopted save is proposed. It is refused if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +51,6 @@ pub(crate) struct TakeOver<'a> {
     pub quorum: Arc<Quorum>,
     pub survey: &'a Survey,
     pub accepts_loss: bool,
-    /// A description of the current step, for the operator.
     pub progress: &'a Mutex<String>,
 }
 
@@ -168,8 +167,8 @@ impl TakeOver<'_> {
         let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
-        // Write all claims to every directory that counted. The new claim stops it from counting for the
-        // earlier cluster again, and the earlier claims identify this store's backups.
+        // Write all ownership claims to every directory that was used. The new claim keeps the earlier
+        // cluster from counting that directory again, and the earlier claims identify this store's backups.
         claims.insert((cluster_id.clone(), epoch));
         for (id, epoch) in &claims {
             let (name, text) = claim_object(id, *epoch);
@@ -255,7 +254,7 @@ impl TakeOver<'_> {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
                 Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
-                // Do not fail: while a member is down, no save is known to be missing.
+                // Only note the error: while a member is down, it may still have the checkpoint.
                 Err(error) => error.to_string(),
             };
             if !is_temporary(&key.namespace, name, named) {

@@ -30,7 +30,7 @@ pub(crate) enum Request {
         folder: Folder,
         name: String,
     },
-    /// Makes a save complete. The payload is its manifest, or empty.
+    /// Makes the replica fetch any objects of a save that it lacks. The payload is the manifest, or empty.
     Complete {
         folder: Folder,
         save: SaveId,
@@ -138,7 +138,7 @@ pub(crate) struct Report {
     /// The directory's id, or `None` unless it is open.
     pub directory: Option<DirectoryId>,
     pub voters: Option<RecordedVoters>,
-    /// The latest epoch claimed in the directory. `foreign_epoch` is another cluster's latest.
+    /// The epoch of the latest ownership claim in the directory. `foreign_epoch` is another cluster's latest.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub progress: Progress,
@@ -149,7 +149,6 @@ pub(crate) struct Report {
     pub has_checksums: bool,
 }
 
-/// How far a replica has caught up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Progress {
     /// The replica has every save up to this log index, or a later one of the same key, except lost saves.
@@ -168,7 +167,6 @@ pub(crate) struct Frame<T> {
 }
 
 impl<T: OneVersion> Frame<T> {
-    /// Writes frames until the queue is closed.
     pub async fn write_queued(
         mut queue: UnboundedReceiver<Self>,
         to: impl AsyncWrite + Unpin,

@@ -13,7 +13,6 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// The file with the [`SharedSettings`].
 pub const SETTINGS_FILE: &str = "cluster.json";
 /// A write-ahead file with the whole new content. It overrides the other files while they are replaced.
 pub const PENDING_FILE: &str = "pending.json";
@@ -53,7 +52,6 @@ impl Purpose {
         }
     }
 
-    /// Returns the file names of this purpose's CA certificate and key.
     pub fn ca_files(self) -> [String; 2] {
         ["ca", "ca-key"].map(|part| format!("{}-{part}.pem", self.as_str()))
     }
@@ -192,7 +190,7 @@ fn sign_with(
     Ok(signed + &signer.certificate)
 }
 
-/// Returns the first certificate with its matching key, which may not be first while the files are replaced.
+/// Returns the first certificate and its key. During a CA's replacement, that may not be the first key.
 pub(crate) fn signer(ca: &CaFiles) -> Option<CaFiles> {
     let certificate = pem::sections(&ca.certificate, pem::CERTIFICATE).into_iter().next()?;
     let key = pem::sections(&ca.key, pem::KEY).into_iter().find(|key| is_key_of(key, &certificate))?;

@@ -26,7 +26,6 @@ pub enum RotationStep {
 }
 
 impl AuthorityDir {
-    /// Returns whether a rotation of all CAs is in progress.
     pub fn is_rotating(&self) -> bool {
         sections(&self.cas.api.certificate, CERTIFICATE).len() > 1
     }
@@ -80,7 +79,6 @@ impl AuthorityDir {
     }
 }
 
-/// Returns the next rotation step for `ca`.
 fn step_of(ca: &CaFiles) -> RotationStep {
     match (sections(&ca.certificate, CERTIFICATE).len(), next_of(ca)) {
         (_, Some(_)) => RotationStep::Switch,

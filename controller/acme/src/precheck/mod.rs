@@ -28,11 +28,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_BYTES_MAX: usize = 1024;
 const PROBES_MAX: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The pause before each poll for a challenge response. The first also gives unreachable proxies time.
+/// The pause before each poll of the proxies for a challenge response. An unreachable proxy gets only the
+/// first pause to receive that response.
 const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Checks that a name's DNS records point at the cluster's proxies.
 #[derive(Debug)]
 pub struct Precheck {
     /// The host of the cluster's name, at which DNS records should point.
@@ -80,8 +80,7 @@ impl Precheck {
         own.review(name, &self.probe_all(&covered, found, &own).await)
     }
 
-    /// Waits until no reachable proxy lacks `response`. Gives up after a timeout, so that one stale proxy
-    /// cannot block the order.
+    /// Waits until no reachable proxy lacks `response`, with a timeout so that a stale one blocks no order.
     pub async fn await_response(&self, name: &str, response: &ChallengeResponse) {
         let Ok(resolver) = fresh_resolver() else { return };
         let proxies = addresses(&resolver, &self.host).await.unwrap_or_default();

@@ -34,7 +34,7 @@ impl OwnAddresses<'_> {
                 PortProbe::OurProxy => continue,
                 // This machine may lack IPv6, and a CA that gets no response there falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // Use one message for all results, so that a tenant learns nothing about another's server.
+                // One message for any probe result keeps a tenant from learning about a foreign server.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }
@@ -45,7 +45,7 @@ impl OwnAddresses<'_> {
                     "where the proxy has not opened port 80".to_owned()
                 }
                 _ if self.of_proxies.is_empty() => "but no proxy is connected".to_owned(),
-                // Accept this: behind NAT without hairpinning, the public address works only from outside.
+                // Accept a failed probe: behind NAT, a public address may work only from outside.
                 PortProbe::Refused | PortProbe::Silent => continue,
             };
             return Err(format!("{name} resolves to {address}, {problem}"));
@@ -57,7 +57,7 @@ impl OwnAddresses<'_> {
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();
-        // Trust `of_proxies` to be complete only if a proxy responded at one of them, which rules out NAT.
+        // Trust `of_proxies` as complete only if a proxy responded at an address in it, which rules out NAT.
         let knows_all = served.any(|(address, _)| self.of_proxies.contains(address));
         let is_stale =
             |address: &IpAddr| !self.contains(address) || (knows_all && !self.of_proxies.contains(address));
@@ -85,8 +85,8 @@ pub(super) fn target_of<'a>(name: &str, host: &'a str) -> &'a str {
     if name == host || name.starts_with('*') { "the proxies" } else { host }
 }
 
-/// Returns the addresses without a proxy, if any other has one. Ignores silent IPv6 addresses, since this
-/// machine may lack IPv6.
+/// Returns the addresses at which no proxy responds, if one does at another. Ignores IPv6 addresses that are
+/// silent, since this machine may lack IPv6.
 pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Iterator<Item = IpAddr> {
     let is_served = probes.values().any(|probe| *probe == PortProbe::OurProxy);
     let is_dead = move |(address, probe): &(&IpAddr, &PortProbe)| match probe {

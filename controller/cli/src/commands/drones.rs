@@ -101,7 +101,6 @@ pub(crate) async fn run(client: &Client, command: DronesCommand, out: &Out) -> R
     }
 }
 
-/// Declares a drone lost or, with `--undo`, lets Plane drones use its name again.
 async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError> {
     let LostArgs { drone: DroneArgs { name, cluster }, yes, undo } = args;
     if undo {
@@ -130,7 +129,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Prints when a drone's kept keys will move. Ignores errors, because a note must not fail the command.
+/// Notes that the drone's always-running (kept) keys will move. Ignores errors, since it is only a note.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, None).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
@@ -209,7 +208,7 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
         result.remaining = Some(0);
         text = "accepts no new backends and has none".to_owned();
     } else if let Some(remaining) = result.remaining {
-        // The count includes keys with unsaved files. The drain is done, so a failed listing is ignored.
+        // `remaining` includes keys with unsaved files. The drain has succeeded, so ignore a failed lookup.
         let drone = if remaining > 0 { find(client, &name, Some(cluster)).await.ok() } else { None };
         let unsaved = drone.and_then(|drone| drone.unsaved_files).unwrap_or(0);
         text += &format!(" and has {}", left(remaining.saturating_sub(unsaved), unsaved));
@@ -217,7 +216,6 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Describes the backends and the keys with unsaved files that remain on a drone.
 fn left(backends: u64, unsaved: u64) -> String {
     match (backends, unsaved) {
         (0, 0) => "none".to_owned(),

@@ -317,7 +317,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only warn: the backup target is revealed after admission, when failing would cost a controller.
+    // Only warn: the backup's URL is known only after admission, when failing would strand a new controller.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

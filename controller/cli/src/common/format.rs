@@ -106,7 +106,6 @@ pub(crate) fn outcome(backend: &BackendInfo) -> String {
     causes.into_iter().flatten().fold(backend.status.to_string(), |text, cause| format!("{text}, {cause}"))
 }
 
-/// Formats a terminated backend's id and outcome.
 pub(crate) fn cause(ended: &BackendInfo) -> String {
     format!("{} {}", ended.id, clean(&outcome(ended)))
 }

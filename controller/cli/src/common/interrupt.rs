@@ -18,7 +18,6 @@ impl Signals {
             .map_err(|error| CliError::io("listening for signals", error))
     }
 
-    /// Waits for the next signal, and returns its number.
     pub(crate) async fn next(&mut self) -> i32 {
         poll_fn(|context| {
             for (number, signal) in &mut self.0 {

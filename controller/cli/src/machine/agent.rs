@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between certificate checks, which send no request unless a renewal is due.
 const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
-/// Minimum interval between requests for the members. In a large cluster they slow down with the reports.
+/// Minimum interval between fetches of the member list. In a large cluster it follows the report interval.
 const MEMBERS_PAUSE: Duration = Duration::from_secs(2);
 /// Report interval while settings are changing, and until a controller has set another interval.
 const REPORT_SOON: Duration = Duration::from_secs(1);
 const REPORT_MS_MAX: u64 = 3_000;
 /// Allowance for a program being late to check its certificate files for changes.
 const RELOAD_SLACK: Duration = Duration::from_secs(2);
-/// How long reports stay frequent after a version is applied, since a rotation's next step may follow.
+/// How long reports stay frequent after new settings are applied, since a CA rotation's next step may follow.
 const NEXT_STEP: Duration = Duration::from_secs(3);
 const RELOAD_AGAIN: Duration = Duration::from_secs(30);
 
@@ -190,7 +190,7 @@ impl<'a> Reporter<'a> {
         updated
     }
 
-    /// Returns how long the programs have used the current settings; `None` until they must have reloaded.
+    /// Returns how long the programs have used the current settings, or `None` if they may not have reloaded.
     fn applied_for(&self) -> Option<Duration> {
         let (_, since) = self.complete_since?;
         since.elapsed().checked_sub(holdfast_tls::reload_interval() + RELOAD_SLACK)
@@ -270,7 +270,7 @@ impl<'a> Reporter<'a> {
     }
 }
 
-/// Returns the highest ttl ceiling that this controller's machine has recorded for its cluster.
+/// Returns the highest `--max-ttl` of the cluster that this controller's machine has recorded.
 pub(crate) fn noted_max_ttl_ms(layout: &Layout) -> Option<u64> {
     layout.read(MAX_TTL).ok()??.trim().strip_suffix("ms")?.parse().ok()
 }

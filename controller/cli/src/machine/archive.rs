@@ -122,7 +122,7 @@ pub(crate) async fn unpack_elsewhere(
 pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -> Result<(), CliError> {
     let (root, settings) = paths(layout);
     let record = format!("--exclude={settings}/{RECORD}");
-    // Skip the recorded ttl ceiling, which may have been raised since the settings were saved.
+    // Skip the file with the cluster's `--max-ttl`, which may have been raised since the archive was made.
     let max_ttl = format!("--exclude={settings}/{MAX_TTL}");
     let unpacked =
         tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record, &max_ttl]).await;

@@ -110,7 +110,7 @@ pub(crate) fn unfinished(error: CliError) -> CliError {
     ))
 }
 
-/// Prints the result, and only then deletes the seed, so that a run whose output was lost can be repeated.
+/// Prints the result, then deletes the machine's token seed. Until then, the command can be rerun.
 pub(crate) fn finish(
     plan: &Plan<'_>,
     join_token: Option<&str>,
@@ -188,7 +188,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // Word this conditionally, since a joining machine may have no token to look up the certificates.
+    // Say "if" in the text, since a joining machine may have no token to look up the certificates.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 const SETTINGS_DIR: &str = "/etc/holdfast";
 const DATA_DIR: &str = "/var/lib/holdfast";
-/// Name prefix of a temporary file that is being written.
 const UNFINISHED_PREFIX: &str = ".holdfast-new-";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
@@ -37,7 +36,7 @@ pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
 pub(crate) const APPLIED: &str = "applied.json";
 /// Marker file that exists while the running drone uses outdated settings.
 pub(crate) const STALE_DRONE: &str = "stale-drone";
-/// File that records the cluster's highest ttl ceiling, for a restore's quarantine.
+/// File that records the cluster's highest `--max-ttl`, for which a restored cluster grants no key.
 pub(crate) const MAX_TTL: &str = "max-ttl";
 /// Journal file that exists while this machine leads an unfinished restore.
 pub(crate) const RESTORE_JOURNAL: &str = "restore.json";
@@ -50,7 +49,7 @@ pub(crate) const CONTROLLER_DIR: &str = "controller";
 pub(crate) const PROXY_DIR: &str = "proxy";
 pub(crate) const AUTHORITY: &str = "controller/authority";
 pub(crate) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
-/// Every settings entry that `init` and `join` write. The record is last: `leave` needs it until the end.
+/// Every settings file that `init` and `join` write. [`RECORD`] is last: `leave` needs it until the end.
 pub(crate) const SETTINGS: [&str; 18] = [
     CONTROLLER_ENV,
     DRONE_ENV,

@@ -44,7 +44,8 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
             writes.push((name, updated));
         }
     }
-    // Write this list after the settings: reports go to its URLs, so a report proves the rest to `leave`.
+    // Write this list last. The machine reports to its URLs, and `leave` takes a report to a new controller
+    // as proof that the other settings are updated too.
     let updated = update.of_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));

@@ -109,7 +109,7 @@ async fn check_proxy(
     })
 }
 
-/// Returns true if the proxy serves `domain` a valid certificate from the cluster, and not the file's.
+/// Returns true if the proxy serves a valid certificate for `domain` other than the one in its file.
 async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domain: &str) -> bool {
     let host = connect_host(domain);
     let served = async { presented_chain(TcpStream::connect(listen).await?, Some(&host)).await };

@@ -17,7 +17,7 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 const SYSTEMD_MARK: &str = "/run/systemd/system";
-/// Drop-in that gives the proxy its own user. The unit keeps the user that manual installations rely on.
+/// Systemd drop-in that gives the proxy its own user. Manual installations rely on the unit's original one.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
 /// Drop-in that lets the hourly backup write to a `file://` store.
 const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";

@@ -27,9 +27,9 @@ pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY
 /// How the machine's controller becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// The controller accepts the bootstrap token.
+    /// The controller forms a new cluster, for which it accepts the bootstrap token.
     FormsCluster,
-    /// The controller asks the others, with `--join`, because an operator starts it later.
+    /// The controller asks the members to add it, with `--join`, because an operator starts it later.
     Asks,
     /// The controller is a member, or this command adds it.
     Added,

@@ -18,8 +18,8 @@ use std::os::unix::fs::MetadataExt;
 /// The file in the drone's data directory that the drone rewrites at each start.
 const DRONE_START_NOTE: &str = "settings";
 
-/// Content of [`STALE_DRONE`] until [`reload_drone`] runs; no drone start clears it. A drone that records its
-/// start after a change may still have read its settings before it, for example during a boot.
+/// Content of the marker file [`STALE_DRONE`] that only [`reload_drone`] replaces. A drone's start does not
+/// clear it: a drone that records its start after a change may have read its settings earlier, as in a boot.
 const EVERY_START: &str = "every start\n";
 
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -66,7 +66,7 @@ pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Resu
 }
 
 /// Applies only what changed since the applied version, so that the operator's other edits survive. The
-/// caller holds the lock.
+/// caller must hold [`Layout::lock`].
 pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     let Joined { settings, proxy_ca, api_ca, cas } = new;
     let applied = Applied::read(layout)?;
@@ -81,7 +81,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // With the same version, a program of an earlier settings level has already applied everything else.
+    // If the version is the same, an older program has already applied all the other settings.
     if is_same_version {
         return Applied::write(layout, &settings);
     }
@@ -102,7 +102,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // Count an equal number as new, since it may belong to a concurrent change that won.
+    // Credentials rotated in the applied version count as new: a concurrent change may have the same number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     if is_new(settings.store_rotated_in)
         && let Some(text) = with_credentials(
@@ -132,7 +132,7 @@ fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
     layout.write(DRONE_ENV, text)
 }
 
-/// Reloads the running drone, which stays stale until its next start.
+/// Reloads the running drone. Its settings count as outdated until it records its next start.
 pub(super) async fn reload_drone(layout: &Layout) -> Result<(), CliError> {
     layout.update(STALE_DRONE, &drone_start(layout).unwrap_or_default())?;
     services::replace(Service::Drone).await

@@ -20,13 +20,13 @@ pub(crate) struct Rollout {
     pub(crate) failing: Vec<String>,
     /// The number of `failing` keys that were still starting, and had not failed before.
     pub(crate) blamed: usize,
-    /// The keys that have gone back to their own version.
+    /// The keys that failed with the new version, and were pinned to their previous one.
     pub(crate) pinned: Vec<PinnedKey>,
     /// The failure of a healthy key that stopped the rollout.
     pub(crate) stopped_by: Option<Setback>,
 }
 
-/// Whether a restarted key is watched during later restarts or before them, once one key works.
+/// When a restarted key is watched for failure, once one key works: during later restarts, or before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Watching {
     Meanwhile,
@@ -57,7 +57,7 @@ impl Setback {
         Self { text, backend: Some(ended.clone()), is_broken: true }
     }
 
-    /// Returns a setback only if too many keys have failed with the version and were `pinned` back.
+    /// Returns a setback only if too many keys failed with the new version and were `pinned` to an older one.
     fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
         let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
         let text = format!("fails on {}", first_few(&failed));
@@ -70,9 +70,9 @@ impl Setback {
 }
 
 impl Restarter<'_> {
-    /// Restarts `keys`, stopping at the first healthy key that fails and is not pinned back. `working` keys
-    /// run the version already; while there are none, each new backend must stay ready for `watch_ms` before
-    /// the next restart. Later backends are watched for as long, as `watching` says.
+    /// Restarts `keys`, stopping at the first healthy key that fails without being pinned to its old version.
+    /// `working` keys run the new version already; while there are none, each new backend must stay ready for
+    /// `watch_ms` before the next restart. Later ones are watched for as long, as `watching` says.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,

@@ -25,12 +25,12 @@ use tokio::time::{sleep, timeout};
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// Failed starts after which a key has failed. One failure may be the drone's, so the next goes elsewhere.
+/// Failed starts after which a key has failed. A drone may cause one, so the second start uses another.
 pub(crate) const STARTS_MAX: usize = 2;
-/// Limit on the starts of a new version before a key with files goes back to its own version. It takes four
-/// only on suspect drones, where a failure counts half.
+/// Limit on failed starts with a new version before a key with files returns to its previous version. Two
+/// normally suffice, but a failure counts half on a drone that is suspected of being faulty.
 const FIRST_STARTS_MAX: usize = 4;
-/// How long a restart's connect waits for the final save, so that the key can leave a crowded drone.
+/// How long a restart waits for the old backend's final save, so that the key can leave a crowded drone.
 const RESTART_WAIT_MS: u64 = 5_000;
 /// How long the cluster lets a start wait for the old backend's final save.
 const SAVE_WAIT: Duration = Duration::from_secs(60);

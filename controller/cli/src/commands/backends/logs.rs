@@ -113,7 +113,7 @@ pub(crate) async fn since(
         return Err(CliError::Failed(format!("found no output of {named} within {}", duration(since_ms))));
     }
     let mut result = Ok(());
-    // Use a short timeout for a drone that has failed once, or each of its backends would cost a full one.
+    // Use a short timeout for a drone that has failed once, or each of its backends would add a long wait.
     let hurried =
         client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
     let mut failed_drones = BTreeSet::new();
@@ -254,7 +254,7 @@ async fn print(output: Result<OutputStream, ClientError>, out: &Out) -> Result<(
     ended
 }
 
-/// Rewords a truncated response so as not to blame the controller, which aborts it if the output is cut.
+/// Rewords the error for a truncated response: the backend's output was cut, so no controller is at fault.
 fn incomplete(error: ClientError) -> CliError {
     match error {
         ClientError::BadResponse { detail, .. } => CliError::Failed(detail),

@@ -175,7 +175,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
-        // `holdfast dev` opens its socket before any of its controllers is ready, so it can be asked here.
+        // A dev cluster may have fewer controllers than URLs. Its socket, open by now, tells how many.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -215,7 +215,7 @@ async fn add(
     out.result(&done, &text)
 }
 
-/// Waits until member `id` votes. Fails at `until`, since a script might otherwise remove a member next.
+/// Waits until member `id` votes. A timeout is an error, or a script might go on to remove an old member.
 pub(crate) async fn wait_for_vote(
     client: &Client,
     change: &SetMember,

@@ -121,8 +121,7 @@ impl Running {
     }
 
     fn signal(&self, signal: Signal) {
-        // A reaped child has no id here, so a reused pid is never signalled. An error means that the child
-        // has just exited.
+        // A reaped child has no id, so a reused pid is never signalled. An error means that it just exited.
         if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
             let _ = kill(Pid::from_raw(pid), signal);
         }

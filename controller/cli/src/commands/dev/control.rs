@@ -48,7 +48,7 @@ fn socket_name(controller_url: &str) -> String {
     format!("\0holdfast-dev/{}", controller_url.replace("//localhost:", "//127.0.0.1:"))
 }
 
-/// The listening sockets of dev. Connections wait in the backlog until [`Self::accept`] is called.
+/// The sockets on which `holdfast dev` listens. Connections wait in the backlog until [`Self::accept`].
 pub(super) struct ControlSockets(Vec<UnixListener>);
 
 impl ControlSockets {

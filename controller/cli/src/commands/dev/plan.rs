@@ -144,7 +144,6 @@ impl Plan {
     }
 }
 
-/// Returns true if `urls` are the default value of `--controller`.
 pub(crate) fn are_default(urls: &[String]) -> bool {
     urls == ["http://127.0.0.1:7101", "http://127.0.0.1:7102", "http://127.0.0.1:7103"]
 }

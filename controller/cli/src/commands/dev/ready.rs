@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub(super) const READY_POLL: Duration = Duration::from_millis(50);
-/// Minimum wait for dev's welcome, even with `--timeout 0s`. A running dev responds well within it.
+/// Minimum wait for `holdfast dev`'s first message, even with `--timeout 0s`. It normally comes far sooner.
 const WELCOME_WAIT_MIN: Duration = Duration::from_secs(1);
 const COPIES_WAIT_MAX: Duration = Duration::from_secs(10);
 

@@ -1,7 +1,7 @@
 //! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
-//! The target is a valid store with the source's claims, so `files export` can read it, and a take-over gets
-//! a later epoch than any of its saves.
+//! The target is a valid store, so `files export` can read it. It gets the source's ownership claims, so that
+//! a cluster that takes it over chooses a later epoch than that of any save in it.
 
 use super::args::BackupArgs;
 use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
@@ -77,8 +77,8 @@ async fn back_up(
     check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;
 
-    // Take the snapshot before listing the keys, and store it after copying them, so that it refers to no
-    // save newer than the target's.
+    // Snapshot the controllers before listing the keys, and store the snapshot after copying the keys, so
+    // that it refers to no save newer than the target's.
     let controllers =
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = source.records().await?;

@@ -47,7 +47,8 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     )))
 }
 
-/// Refuses another cluster's store or backup. After a move, the source's `claims` may lack earlier ones.
+/// Refuses a target that another cluster owns. `claims` are the source store's ownership claims, which may
+/// lack earlier ones after `holdfast files move`.
 pub(super) async fn check_claims(
     target: &Store,
     source: &SourceStore<'_>,
@@ -65,7 +66,7 @@ pub(super) async fn check_claims(
         return Ok(());
     };
     let mut advice = "Name an unused prefix or directory".to_owned();
-    // A shared claim means that the other cluster branched from this one, so it may be a rehearsal.
+    // An ownership claim in common means that the other cluster was restored from this one, maybe as a test.
     if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
         let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
         let objects =

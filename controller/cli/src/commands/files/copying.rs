@@ -9,7 +9,6 @@ use holdfast_files::Store;
 const KEYS_AT_ONCE: usize = 8;
 const NAMED_MAX: usize = 20;
 
-/// The keys that have failed, each with its error.
 #[derive(Debug, Default)]
 pub(super) struct Failures(Vec<String>);
 
@@ -65,7 +64,7 @@ pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>
     (done, failures)
 }
 
-/// Writes the claims that the target lacks, which also creates a `file://` store.
+/// Writes the ownership claims that the target lacks, which also creates a `file://` store.
 pub(super) async fn copy_claims(claims: &[(String, u64)], target: &Store) -> Result<(), CliError> {
     let present = target.claims().await?;
     for (cluster_id, epoch) in claims.iter().filter(|claim| !present.contains(claim)) {

@@ -115,8 +115,8 @@ async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<Fil
     }
 }
 
-/// Reduces a `NoDroneAvailable` error to its message. The client maps `FilesUnavailable` to that kind, whose
-/// name and advice fit only a connect.
+/// Reduces a `NoDroneAvailable` error to its message. The client also reports `FilesUnavailable` as that
+/// kind, but the kind's name and advice make sense only for `holdfast connect`.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal, _))
@@ -171,7 +171,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A new backend cancelled the save. Ask again: only the response proves a running backend saved.
+            // A new backend cancelled the save. Ask again, since polling cannot show that it has saved.
             info = ask().await?;
         }
     }
@@ -265,7 +265,7 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
     let mut info = client.files(&of.name, &of.namespace).await;
     if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
-        // Wait for the backend's exit and final save. Ignore errors, which the state or next request shows.
+        // Wait for the backend's exit and final save. An error shows in the files' state or the next request.
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }

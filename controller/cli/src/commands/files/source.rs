@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on retries with a later save, after the source has garbage-collected the save being copied.
 const RETARGETS_MAX: usize = 10;
-/// Number of objects copied concurrently for each key.
 const OBJECTS_AT_ONCE: usize = 4;
 
 pub(super) fn verified(store: &Store) -> Source<'_> {

@@ -22,7 +22,7 @@ pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<Cell> {
     ]
 }
 
-/// Describes a kept key's state, as a phrase that follows "the key is".
+/// Describes the state of a key that the cluster keeps running, as a phrase that follows "the key is".
 pub(crate) fn state(kept: &KeptKeyInfo) -> String {
     match (&kept.reason, &kept.backend) {
         _ if kept.suspended => "suspended".to_owned(),

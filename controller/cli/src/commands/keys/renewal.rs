@@ -14,7 +14,7 @@ pub(super) async fn prevent(client: &Client, key: &KeyArgs) -> Result<String, Cl
     Ok(consequence(held.as_ref()))
 }
 
-/// Describes the effect of prevent-renewal for this holder. Only starts from a template are suspended.
+/// Describes the effect of `keys prevent-renewal` on `held`. It blocks only starts by keep or a key URL.
 fn consequence(held: Option<&KeyInfo>) -> String {
     const SUSPENSION: &str = "Until allow-renewal, neither keep nor a key URL starts it.";
     match held {

@@ -194,7 +194,7 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Revoke join tokens, because a thief's own client would accept one that names the old CA.
+            // Revoke all join tokens: a stolen one that names the old CA still works with a modified client.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=

@@ -1,4 +1,5 @@
-//! Checks that no controller of the old cluster runs, since it could renew leases beyond the quarantine.
+//! Checks that no controller of the old cluster runs. It could renew leases beyond the quarantine, the time
+//! for which the new cluster grants no key.
 
 use crate::common::CliError;
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! The sequence of restore steps on the first machine.
+//! The steps of `holdfast restore` on the machine that creates the new cluster.
 
 use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
@@ -82,7 +82,7 @@ async fn begin(
             Some(state) => state,
             None => state::newest(here, args, backup).await?,
         };
-        // Also fence the members named in the state, since the saved settings may predate some of them.
+        // Also check that the backup's members are stopped, since the saved settings may lack some.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
         for risk in risk_of(&also_off).into_iter().chain(snapshot::risk_of_tokens(&state.summary, true)) {
@@ -121,7 +121,6 @@ async fn begin(
     restore.await.map_err(unfinished)
 }
 
-/// Returns the warning about the unreachable machines in `off`, or `None` if there are none.
 fn risk_of(off: &BTreeSet<IpAddr>) -> Option<String> {
     (!off.is_empty()).then(|| {
         format!(
@@ -163,7 +162,7 @@ async fn finish(
     let awaited_members = client.get_cluster().await?.members.len();
     let pending = stores::prepare(here, args, &client, backup, &lost).await?;
     pending.get_consent(here, args, &journal.origin)?;
-    // Recheck the members and the fence, since the operator may have taken a long time to confirm.
+    // Recheck the members, and that no old controller runs: the operator may have taken long to confirm.
     let members = client.get_cluster().await?.members;
     if members.len() != awaited_members {
         return Err(CliError::Failed(

@@ -41,7 +41,7 @@ pub(super) async fn get_consent(
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // Do not keep the export: its few extra heartbeats would look like a branch to the next restore.
+    // Do not keep the exported state: its extra heartbeats would make the next restore see it as diverged.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let checked = exported.map_err(|error| error.to_string()).and_then(|file| match file {
         Some(file) => Ok(Some((check(file.path()).map_err(|error| error.to_string())?, file))),

@@ -7,12 +7,12 @@
 //!
 //! `tests/model/src/copies/restore.rs` shows that each of these rules is needed:
 //!
-//! 1. The new cluster starts only while no old controller responds, since its quarantine begins then.
-//! 2. The take-over waits for every machine that the operator has not given up.
-//! 3. A loss is listed, and needs consent, before the take-over.
+//! 1. The new cluster starts only while no old controller responds, since it then waits out the old leases.
+//! 2. Taking over the file stores waits for every machine that the operator has not given up.
+//! 3. Any loss of saves is listed, and needs consent, before the stores are taken over.
 //! 4. The journal records the new cluster before it starts, so a rerun does not create a second one.
 //!
-//! [`holdfast_api::lineage`] has the rules for sources of several clusters.
+//! [`holdfast_api::lineage`] has the rules for choosing among backups that come from different clusters.
 
 mod args;
 mod disk;

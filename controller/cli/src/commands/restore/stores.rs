@@ -73,7 +73,6 @@ fn open(here: &ThisMachine, url: &str) -> Result<Option<Store>, CliError> {
 /// The stores that the new cluster does not own yet.
 pub(super) struct PendingStores {
     urls: BTreeSet<String>,
-    /// The take-over plan of the built-in store.
     pub(super) plan: TakeOverPlan,
     losses: Vec<String>,
 }

@@ -40,7 +40,6 @@ pub(super) enum RunAction {
     KillGuard,
 }
 
-/// The state of the command and its guard.
 #[derive(Debug)]
 pub(super) struct Decisions {
     /// The last update sent to the guard.
@@ -133,7 +132,8 @@ impl Decisions {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(RunAction::Tell(self.told))
             }
-            // A stop made the deadlines earlier. The guard's only grow, so ask it to end the command.
+            // `keys stop` cut the lease short. The guard ignores earlier deadlines, so tell it to end the
+            // command explicitly.
             Event::Lease(LeaseState::Lost(Lost::Deadline, deadlines))
                 if update(deadlines).soft_boot_ms < self.told.soft_boot_ms && self.told.end.is_none() =>
             {

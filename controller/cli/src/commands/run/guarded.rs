@@ -90,7 +90,7 @@ impl Guarded {
         // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
         prctl::set_child_subreaper(true)?;
         let arm_line = line(arm)?;
-        // Raise the priority of this renewing thread. The guard is already forked, so it does not inherit it.
+        // Raise the priority of this thread, which renews the lease, but only after forking the guard.
         precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));

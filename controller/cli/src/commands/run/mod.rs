@@ -308,7 +308,8 @@ async fn hold(
             Some(step) => Some(step),
             None => {
                 let event = tokio::select! {
-                    // Poll signals first: one seen after the exit it caused would end the grace period.
+                    // Poll signals first: one that is seen only after the exit that it caused would cut short
+                    // the grace period of the command's leftover processes.
                     biased;
                     signal = signals.next() => Event::Signal(signal),
                     event = guarded.next() => match event {

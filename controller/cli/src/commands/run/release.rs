@@ -20,8 +20,7 @@ pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), S
 /// Releases a key when an outage is over. Cluster time stands still until then,
 /// so the key would otherwise block the next command for up to a ttl.
 ///
-/// Gives up when no controller has responded for `--timeout`, because this machine may be the one that is cut
-/// off. The key then expires as usual.
+/// Gives up and lets the key expire if no controller responds for `--timeout`: this machine may be cut off.
 pub(super) async fn release_after_outage(client: &Client, held: &ReleaseLock) -> Result<(), String> {
     let retrying = client.with_options(RequestOptions {
         deadline_ms: OUTAGE_MS_MAX,

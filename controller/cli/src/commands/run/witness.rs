@@ -20,8 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Longest expected delay between a sender's signal to this process and its signal to the witness.
 const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long this thread blocks after a signal, to let a preempted sender run. Tokio's timers are too coarse
-/// for such a short sleep.
+/// Blocking sleep after a signal, to let a preempted sender run. Tokio's timers are too coarse for it.
 const SENDER_TURN: Duration = Duration::from_micros(100);
 const SENDER_CHECK_EVERY: Duration = Duration::from_millis(1);
 
@@ -79,10 +78,10 @@ impl Witness {
     pub(super) async fn missed(&mut self) -> Signal {
         while let Some(&(signal, at)) = self.undecided.front() {
             while Instant::now() < at {
-                // Check the sender first, so that the witness already has all of the sender's signals.
+                // Check the sender before the witness process, which then has every signal of an idle sender.
                 let is_sender_done = is_idle(last_sender(signal as i32), SENDER_TIMEOUT);
                 if self.received.contains(signal) || self.pending().contains(signal) {
-                    // Merge repeats until the deadline: `timeout` signals its child and then the group.
+                    // Merge repeats until the deadline: timeout(1) signals its child and then the group.
                     sleep_until(at).await;
                 } else if is_sender_done {
                     self.undecided.pop_front();

@@ -5,7 +5,7 @@ use crate::common::{Cell, table};
 use holdfast_api::lineage::{KnownState, StoreClaim, link_by_claims};
 use holdfast_backup::Summary;
 
-/// Returns the states in the same order, with their ancestry inferred from a backup's `claims`.
+/// Returns the states in the same order, with their ancestry inferred from a backup's ownership `claims`.
 pub(crate) fn linked<'a>(
     states: impl Iterator<Item = &'a Summary>,
     claims: &[StoreClaim],

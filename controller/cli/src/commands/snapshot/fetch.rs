@@ -37,7 +37,7 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let summary = check(partial.path())?;
     let earlier = fetched.filter_map(|file| check(file.path()).ok());
     let summaries = Vec::from_iter(std::iter::once(summary.clone()).chain(earlier));
-    // Ignore a failure to read the claims, which at worst causes a needless warning.
+    // Ignore a failure to read the store's ownership claims, which at worst causes a needless warning.
     warn_of_branches(&summaries, &store.claims().await.unwrap_or_default(), out);
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist(target).map_err(|error| failed(error.error))?;

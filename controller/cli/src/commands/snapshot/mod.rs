@@ -34,8 +34,8 @@ use tempfile::NamedTempFile;
 const READ_BYTES: usize = 1 << 20;
 const STANDARD_STREAM: &str = "-";
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Advice printed after a restore, unless the controller has printed it. The controller can miss the need if
-/// the backup predates the cluster's first use of a store.
+/// Advice to take over the file stores, printed after a restore unless `holdfast-controller` has printed it.
+/// That program omits it if the backup predates the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -152,8 +152,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the longest ttl that this machine has recorded, if `data_dir` belongs to its layout. The backup's
-/// own value may be stale.
+/// Returns the longest ttl that this machine has recorded, if it owns `data_dir`. A backup's may be stale.
 fn known_max_ttl(data_dir: &Path) -> Option<String> {
     let parent = std::path::absolute(data_dir).ok()?.parent()?.to_owned();
     let places = [None, parent.parent().map(Path::to_owned)].into_iter();
@@ -365,7 +364,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // A data directory is of format 0, whose lease could not be raised, so it needs no `--quarantine`.
+    // Only a format 0 data directory can be restored. Its ttl could not be raised, so skip `--quarantine`.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }

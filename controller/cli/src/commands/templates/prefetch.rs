@@ -94,7 +94,7 @@ impl Downloads {
                 download.bytes = Some(bytes);
                 download.advanced_ms = now_ms;
             }
-            // Give up on a stall only if another drone has the code: a long disk sync looks the same.
+            // Give up on a stalled drone only if another has the code: a long disk sync looks like a stall.
             let is_left_behind = !fetch.ready.is_empty() && now_ms >= download.advanced_ms + STALL_TIMEOUT_MS;
             waits |= download.failures < FAILURES_MAX && !is_left_behind;
         }

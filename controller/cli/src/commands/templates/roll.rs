@@ -1,5 +1,5 @@
-//! `holdfast templates roll`: restarts a template's kept keys with the [`Restarter`]. Unlike `deploy`, it
-//! stores no version and ignores keys that are not kept.
+//! `holdfast templates roll`: restarts the keys that the cluster keeps running with a template, using the
+//! [`Restarter`]. Unlike `deploy`, it stores no version and ignores the template's other keys.
 //!
 //! The remaining work is derived from the cluster's state, so the command can be interrupted and rerun.
 
@@ -192,7 +192,8 @@ impl KeptKeys {
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
         let mut key =
             unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
-        // Keep a backend that already runs the newest version. Lower the token so that its failure counts.
+        // Do not restart a backend that has the newest version. Lower `token`, since only failures of
+        // backends with a higher fencing token count.
         if !self.is_outdated(&key) && key.running.take().is_some() {
             key.token = key.token.saturating_sub(1);
         }

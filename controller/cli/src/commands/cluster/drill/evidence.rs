@@ -151,7 +151,7 @@ impl Evidence {
 
     pub(super) fn acquired(&mut self, at_ms: u64, key: &str, token: u64, hard_at_ms: u64) {
         self.wrote(at_ms);
-        // Ignore a response that arrives after its deadline: the key may validly have had newer holders.
+        // Ignore a grant that arrives after its hard deadline: the key may validly have had newer holders.
         if at_ms >= hard_at_ms {
             return;
         }

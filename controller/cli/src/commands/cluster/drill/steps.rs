@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// Responses of each kind needed to prove that the cluster serves. Up to two may predate the failover.
+/// Grants, renewals and refusals needed, of each, to prove service. Up to two may predate the failover.
 const RESPONSES_MIN: u64 = 3;
 /// Attempts per handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;

@@ -40,14 +40,14 @@ const ROUNDS_MAX: u32 = 5;
 const NOT_COPIED_ADVICE: &str = "\
 No key was switched. Run this command again; if a key's last save is damaged, restore an earlier one or delete its files first.";
 
-/// A key, and its save that has been copied to the target.
+/// A key, and the save of it that has been copied to the target store.
 type Copied<'a> = (&'a SourceKey, Option<Save>);
 
 struct Mover<'a> {
     client: &'a Client,
     source: SourceStore<'a>,
     target: Store,
-    /// The epoch in which the target is claimed.
+    /// The ownership epoch in which this cluster claims the target store.
     epoch: u64,
     /// Whether some keys may be in the target, where they cannot start until the machines are switched too.
     is_half_done: AtomicBool,
@@ -158,7 +158,7 @@ async fn until_given_up(
 type Present<'a> = HashSet<(&'a str, &'a str, Option<Save>)>;
 
 impl Mover<'_> {
-    /// Switches the keys if the operator has drained the drones. Returns their number, and the next steps.
+    /// Switches the keys to the target store if the drones are drained. Returns their count and next steps.
     async fn finish_by_hand(&self, present: &Present<'_>) -> Result<(usize, String), CliError> {
         let records = self.source.records().await?;
         let obstacles = obstacles(&self.busy_keys(&records), &self.drones_of_source().await?);
@@ -177,7 +177,7 @@ impl Mover<'_> {
         )))
     }
 
-    /// Stops and switches the keys, and then switches the machines. Leaves the drones drained.
+    /// Stops the keys, then points them and the machines at the target store. Leaves the drones drained.
     async fn finish(
         &self,
         machines: &mut MovingMachines<'_>,
@@ -328,8 +328,8 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // Retry with the recorded save. If the key ran after the take-over, the record is right, and
-                // the later save was uploaded by the store's former owner.
+                // Retry with the save in the cluster's record. If the key ran after the source store was
+                // taken over, that record is right, and the later save came from the store's former owner.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
@@ -395,8 +395,8 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // Copy the earlier claims, so that after a restore a backup of the source also counts for the target.
-    // Write them after this cluster's claim, so that an interruption cannot leave a former cluster as owner.
+    // Copy the source's earlier ownership claims, so that a restore accepts a backup of the source for the
+    // target too. Write them after this cluster's claim, so that an interruption leaves no former owner.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;

@@ -29,12 +29,12 @@ pub(crate) struct DamagedKey {
 #[derive(Default)]
 pub(crate) struct FillReport {
     pub(crate) damaged: Vec<DamagedKey>,
-    /// A table of the keys whose saves in the replicas may belong to another branch than the backup.
+    /// A table of keys whose saves in the controllers' replicas may be from a cluster that has diverged.
     pub(crate) mixed: Option<String>,
 }
 
-/// Copies the chosen branch's claims, each key's last save, and the named saves in `records` from the backup
-/// to the built-in store. The cluster must not own that store yet.
+/// Copies each key's last save, the named saves in `records`, and the ownership claims of the chosen cluster
+/// history from the backup to the built-in store. This cluster must not own that store yet.
 pub(crate) async fn fill(
     client: &Client,
     records: &[FilesInfo],
@@ -48,7 +48,7 @@ pub(crate) async fn fill(
     let index = Backup::open(backup).await?;
     let cluster = client.get_cluster().await?;
     let mut copies = (|| built_in.claims()).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
-    // Ignore this cluster's own claim, which an interrupted take-over may have left.
+    // Ignore this cluster's own claim to the store, which an interrupted take-over may have left.
     copies.retain(|(id, _)| Some(id) != cluster.cluster_id.as_ref());
     let restored_from = cluster.restored_from.as_ref();
     let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
@@ -61,7 +61,7 @@ pub(crate) async fn fill(
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    // Copy only the chosen claims: on a rerun, another branch's claim would pass for an ancestor's.
+    // Copy only the chosen ownership claims: on a rerun, a diverged cluster's would pass for an ancestor's.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
     let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
@@ -100,7 +100,7 @@ fn mixed_text(filled: &[(&SourceKey, FilledKey)]) -> Option<String> {
     (!keys.is_empty()).then(|| format!("{heading}\n{}", table(rows)))
 }
 
-/// A backup, and the claims of the branch whose saves are taken from it.
+/// A backup, and the ownership claims of the clusters whose saves are taken from it.
 struct BackupBranch<'a> {
     store: &'a Store,
     index: &'a Backup,
@@ -147,7 +147,7 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     is_deleted |= matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })));
-    // Skip a deleted key's named saves, except code: a restore can bring back a deleted template.
+    // Skip a deleted key's named saves, unless they are template code: a restore can revive the template.
     if is_deleted && !is_code_key(&of.namespace, &of.name) {
         return Ok(filled);
     }

@@ -10,7 +10,7 @@ use holdfast_files::{Backup, Store};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BranchChoice {
     Ask,
-    /// Take the branch of the controllers' replicas and the restored state, without asking.
+    /// Without asking, follow the cluster that wrote the controllers' replicas and the restored state.
     Own,
 }
 
@@ -20,7 +20,7 @@ impl BranchChoice {
     }
 }
 
-/// Fetches the controller snapshots from the backup, unless the claims alone determine the branch.
+/// Fetches the backup's controller snapshots, unless its ownership claims show which cluster to follow.
 pub(super) async fn states(
     sources: FilesSources<'_>,
     backup: &Store,
@@ -35,7 +35,7 @@ pub(super) async fn states(
     Ok(files.iter().filter_map(|file| Some(check(file.path()).ok()?.known_state())).collect())
 }
 
-/// Returns the backup's claims whose saves are to be used.
+/// Returns the ownership claims, in the backup, of the clusters whose saves are to be used.
 pub(super) fn choose<'a>(
     sources: FilesSources<'a>,
     records: &[FilesInfo],

@@ -49,7 +49,7 @@ fn row(rollback: &KeyRollback, record: Option<&FilesInfo>) -> Vec<Cell> {
         }
         _ => String::new(),
     };
-    // A save's sequence is the time at which it was made.
+    // The `sequence` in a save's id is its creation time, so the difference is the time span lost.
     let by = to.map(|save| duration(lost.sequence.saturating_sub(save.id.sequence)));
     vec![
         Cell::Left("KEY", key(namespace, name)),

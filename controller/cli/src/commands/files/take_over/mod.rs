@@ -105,7 +105,7 @@ fn possible_loss(backup: Option<&Store>) -> String {
     )
 }
 
-/// Returns true if only the built-in store is in use. Returns false on errors, so the controller chooses.
+/// Returns true if only the built-in store is in use. False on errors: the controller then picks a store.
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {

@@ -52,7 +52,7 @@ pub(super) fn judge(found: KeyFindings, last_run_ms: Option<u64>) -> RehearsedKe
         (None, true) if is_damaged || with_files(found.known).is_some() => KeyFate::Missing,
         (None, _) => KeyFate::Empty,
     };
-    // A save's sequence is the time at which it was made.
+    // The backup must have a save made before its last run. `sequence` is the save's creation time.
     let was_due = |save: &Save| last_run_ms.is_none_or(|run_ms| save.id.sequence < run_ms);
     let faulty = is_damaged
         || (fate == KeyFate::Missing && found.known.as_ref().is_some_and(was_due))

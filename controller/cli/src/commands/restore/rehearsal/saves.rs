@@ -173,7 +173,7 @@ async fn read_key(
 ) -> Result<KeyFindings, FilesError> {
     let files = store.key(&key.0, &key.1);
     let mut found = nothing_found(key, recorded);
-    // A restore falls back to a backup's earlier saves, but a key never goes back in its own store.
+    // From a backup, a restore falls back to earlier saves. In a live store, only the last one counts.
     let candidates = match backup {
         Some(backup) => {
             let kept = backup.saves(&files).await?;
@@ -202,7 +202,7 @@ async fn read_key(
         found.save = Some(save);
         break;
     }
-    // Skip a deleted key's checkpoints, except code: a restore can bring back a deleted template.
+    // Skip a deleted key's checkpoints, unless they are template code: a restore can revive the template.
     if found.save.is_none_or(|save| save.kind != SaveKind::Delete) || is_code_key(&key.0, &key.1) {
         let unread = recorded.checkpoints.iter().filter(|save| Some(**save) != found.save);
         let damage = files.damage_in(unread.map(|save| save.id).collect()).await?;

@@ -1,7 +1,7 @@
 //! `holdfast templates deploy` and `rollback`.
 //!
-//! The cluster judges the trial, and the remaining restarts are derived from the versions that backends run.
-//! Both commands can therefore be interrupted, and `deploy` resumes where either one stopped.
+//! The cluster judges the new version's trial on one key, and the remaining restarts follow from the versions
+//! that backends run. Both commands can therefore be interrupted, and `deploy` resumes either.
 
 mod files;
 mod trial;
@@ -124,7 +124,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // Retry the only version, so that a failed first deploy does not pass as "unchanged" when repeated.
+        // Test a template's only version again, or repeating a failed first deploy would pass as "unchanged".
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }

@@ -181,8 +181,7 @@ async fn failures(
     Ok(backends)
 }
 
-/// Returns a reason to stop the trial if `key`, which did not get the version, was healthy and now fails or
-/// cannot be saved.
+/// Returns a reason to stop if `key`, which was healthy and did not get the version, fails to run or save.
 async fn harm(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -259,7 +258,7 @@ async fn verdict(
             Ok(id) => {
                 let backend = client.get_backend(&id).await?;
                 if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
-                    // Terminate the first holder with another version. A second means the key was skipped.
+                    // Terminate one backend of another version. A second means the trial skips this key.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
                         files.wait_for_save(client, &id).await;

@@ -31,7 +31,6 @@ pub(super) struct TemplateFile {
 }
 
 impl TemplateFile {
-    /// Reads a file, or standard input for `-`.
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
         if path.is_dir() {
             let path = path.display();
