@@ -1,4 +1,4 @@
-//! The state of a client's background tasks: lock rounds, release retries and starting watches.
+//! The state of a client's background tasks: lock renewals, release retries and starting watches.
 
 use crate::lease_state::{LeaseId, LeaseSender};
 use futures::FutureExt;
@@ -21,22 +21,22 @@ pub(crate) struct BackgroundWork {
     pub(crate) watches: StartingWatches,
 }
 
-/// The lock renewal rounds of a client and its clones.
+/// The renewal rounds of a client and its clones. A round is a set of locks that one request renews.
 #[derive(Debug, Default)]
 pub(crate) struct LockRounds {
     pub(crate) classes: Mutex<HashMap<LeaseClass, RoundsOfClass>>,
     pub(crate) next_serial: AtomicU64,
 }
 
-/// The properties that locks must share, besides their namespace, to be renewed in one round.
+/// The properties that locks must share, besides their namespace, to be renewed by one request.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseClass {
     pub(crate) cluster: ClusterRef,
     /// A lease is renewed by the runtime that acquired it, since any other may be idle or shut down.
     pub(crate) runtime: runtime::Id,
-    /// The requested ttl. It is unknown for an adopted lock, and the cluster may have lowered it.
+    /// The requested ttl, which the cluster may have lowered. It is unknown after `Lease::adopt`.
     pub(crate) ttl_ms: Option<u64>,
-    /// The granted time from renewal to soft deadline, which distinguishes the effective ttls.
+    /// The granted time from renewal to soft deadline. It tells apart locks that got different ttls.
     pub(crate) window_ms: u64,
 }
 
@@ -48,13 +48,13 @@ pub(crate) struct RoundsOfClass {
 
 #[derive(Debug)]
 pub(crate) struct RunningRound {
-    /// The round's command channel. It is weak, so that the round ends when its last lease is dropped.
+    /// The channel to the renewal task. It is weak, so that the task ends when its last lease is dropped.
     pub(crate) changes: mpsc::WeakUnboundedSender<RoundChange>,
     /// One permit for each byte still free in the round's renewal request.
     pub(crate) room: Arc<Semaphore>,
 }
 
-/// A message from a lease to its round. A lease sends each variant once, which bounds the queue.
+/// A message from a lease to its renewal task. A lease sends each variant once, which bounds the queue.
 #[derive(Debug)]
 pub(crate) enum RoundChange {
     Add { id: LeaseId, name: String, sender: LeaseSender },
@@ -80,7 +80,7 @@ impl Default for ReleaseRetries {
     }
 }
 
-/// The watches that start from the current position, but have not learned that position yet.
+/// The key watches that start from now, and still wait for a controller to name their start position.
 #[derive(Debug, Default)]
 pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
 

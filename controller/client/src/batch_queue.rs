@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 pub(crate) const BATCH_BYTES_MAX: usize = 63 * 1024;
 /// Maximum batches in flight per queue. Further calls wait, which makes the next batch larger.
 const SENDERS_MAX: usize = 2;
-/// A batch of up to this many calls is not split between senders.
+/// A batch of up to this many calls is not split between the tasks that send batches.
 const UNSPLIT_CALLS: usize = 16;
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct QueuedCall<R> {
     pub(crate) result: oneshot::Sender<R>,
 }
 
-/// A client's batch queues. A queue lives only while calls use it, so its existence shows concurrency.
+/// A client's batch queues. Each lives only while calls use it, so finding one means calls are concurrent.
 #[derive(Debug)]
 pub(crate) struct BatchQueues<R>(Mutex<Vec<Weak<BatchQueue<R>>>>);
 
@@ -55,7 +55,7 @@ impl<R> BatchQueues<R> {
 #[derive(Debug)]
 pub(crate) struct BatchQueue<R> {
     pub(crate) cluster: ClusterRef,
-    /// The runtime of the queue's calls. Only it sends them, since any other may be idle or shut down.
+    /// The tokio runtime that made the calls and must send them, since any other may be idle or shut down.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
     /// The body of the last acquisition that had to wait for its key. Identical calls skip batching.
@@ -67,7 +67,7 @@ struct QueueState<R> {
     calls: VecDeque<QueuedCall<R>>,
     /// The number of tasks that are sending batches.
     senders: usize,
-    /// Whether a sender is about to call [`BatchQueue::take`].
+    /// Whether a sender task is about to call [`BatchQueue::take`].
     is_gathering: bool,
 }
 
@@ -78,7 +78,7 @@ impl<R> BatchQueue<R> {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }
 
-    /// Queues a call. Returns true if the caller must start a sender.
+    /// Queues a call. Returns true if the caller must spawn a task to send batches.
     pub(crate) fn push(self: &Arc<Self>, call: QueuedCall<R>) -> bool {
         let mut state = self.state.lock();
         state.calls.push_back(call);

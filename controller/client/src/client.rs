@@ -123,7 +123,7 @@ impl Client {
     /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         let mut call = match self.options.idempotency_key {
-            // Sort the fields via `Value`: an `Idempotency-Key` needs equal bytes, even across upgrades.
+            // Sort the fields via `Value`: an `Idempotency-Key` needs the same body, even after upgrades.
             Some(_) => self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?,
             None => self.post(["ctrl", "connect"], request)?,
         };
@@ -136,7 +136,7 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // Keep waiting if the controller waited out a slice. A permanent refusal comes at once.
+                // Ask again if the refusal ended one request's share of the wait. A final one comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -186,8 +186,8 @@ impl Client {
         self.run(&self.post(["ctrl", "c", cluster, "d", drone, "drain"], request)?).await?.json()
     }
 
-    /// Declares a drone's machine dead or, with `undo`, lets a Plane drone reuse its name. The keys of its
-    /// backends are freed at once, so a key whose backend still runs can get a second backend.
+    /// Declares a drone's machine dead. The keys of its backends are freed at once, so a key whose backend
+    /// still runs can get a second one. `undo` lets one of Plane's drones reuse the name.
     pub async fn declare_lost(
         &self,
         cluster: &str,
@@ -338,7 +338,7 @@ impl Client {
         self.run(&self.get(["ctrl", "cluster", "clock"])).await?.json()
     }
 
-    /// Parses a `ClusterInfo`, and lets the members' URLs inherit the access token.
+    /// Parses a `ClusterInfo`, and lets the listed members' URLs use the responding controller's token.
     fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
         let info: ClusterInfo = reply.json()?;
         self.transport.follow_members(&reply.url, &info);
@@ -403,7 +403,7 @@ impl Client {
         self.run(&Call { query: loss_query(accept_loss), ..call }).await?.json()
     }
 
-    /// Chooses the correct checksum when the replicas disagree. Returns whether anything changed.
+    /// Chooses the correct state checksum when the replicas disagree. Returns whether anything changed.
     pub async fn accept_checksum(&self, checksum: &Checksum) -> Result<bool, ClientError> {
         let done: DrainResult =
             self.run(&self.post(["ctrl", "cluster", "checksum"], checksum)?).await?.json()?;
@@ -416,7 +416,7 @@ impl Client {
         Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
     }
 
-    /// Raises the format level. Returns whether it was lower before.
+    /// Raises the cluster's data format level, after an upgrade. Returns whether it was lower before.
     pub async fn raise_format_level(&self, level: u32) -> Result<bool, ClientError> {
         self.raise_format_level_with(level, false).await
     }
@@ -467,7 +467,7 @@ impl Client {
         self.run(&call).await.map(drop)
     }
 
-    /// Gets the drones of a cluster, in Plane's form.
+    /// Gets the drones of a cluster, in the format of Plane's API.
     pub async fn cluster_state(&self, cluster: &str) -> Result<ClusterState, ClientError> {
         self.run(&self.get(["ctrl", "c", cluster, "state"])).await?.json()
     }
@@ -513,7 +513,7 @@ impl Client {
         }
     }
 
-    /// Streams all rows of a paginated listing, which each page has in `field`.
+    /// Streams all rows of a paginated listing. `field` names the JSON field with each page's rows.
     pub(crate) fn listing<T: DeserializeOwned + Send>(
         &self,
         path: &[&str],
@@ -533,8 +533,7 @@ impl Client {
         })
     }
 
-    /// Sends a request once all earlier watches have started. Renewals and streams must not wait, so they use
-    /// the transport directly.
+    /// Sends a request once all earlier key watches have started. Renewals and streams bypass this wait.
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.after_starting_watches().await;
         self.transport.run(call, &self.options).await

@@ -1,4 +1,4 @@
-//! The code of templates.
+//! Client methods that upload a template's program code, and make drones download it.
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -19,12 +19,12 @@ impl Client {
         self.ask_store(self.post(path(template, "upload")?, spawn_config)?).await
     }
 
-    /// Commits an uploaded save. Its id can then be used as the template's `code`.
+    /// Commits uploaded code, which is stored as a save. The save's id can then be the template's `code`.
     pub async fn commit_code(&self, template: &str, save: Save) -> Result<Save, ClientError> {
         self.ask_store(self.post(path(template, "commit")?, &CodeCommit { save })?).await
     }
 
-    /// Makes the drones that could start this version download its code. Repeat until no drone is pending.
+    /// Makes the drones that could start this template version fetch its code. Repeat until none is pending.
     pub async fn fetch_code(
         &self,
         template: &str,

@@ -7,7 +7,7 @@ use holdfast_tls::ClientTls;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The factor by which each level multiplies the timeouts below.
+/// The factor by which each [`Patience`] level multiplies the timeouts below.
 const FACTORS: [u32; 3] = [1, 4, 16];
 /// Timeout of a TCP connect and its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_PROBES: u32 = 3;
 /// How long sent bytes may be unacknowledged before the connection is closed.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an idle connection is kept, at any level.
+/// How long an idle connection is kept, at any [`Patience`] level.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A timeout level for slow links, as an index into [`FACTORS`].
@@ -49,7 +49,7 @@ impl Patience {
         CONNECT_TIMEOUT * self.factor()
     }
 
-    /// Returns how much longer an attempt may take at this level than at the first.
+    /// Returns how much longer a request attempt may take at this timeout level than at the lowest.
     pub(crate) fn extra_time(self) -> Duration {
         self.connect_timeout() - CONNECT_TIMEOUT
     }

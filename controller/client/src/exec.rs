@@ -21,7 +21,7 @@ pub struct Execution {
     client: Client,
     started: ExecStarted,
     written: AtomicU64,
-    /// The maximum input size of the next request.
+    /// The most bytes of the command's input to send in the next request.
     chunk_bytes: AtomicUsize,
     /// Whether the last write failed or was cancelled.
     is_input_cut: AtomicBool,
@@ -107,8 +107,7 @@ impl Execution {
         Ok(bytes.is_empty())
     }
 
-    /// Closes the command's input. Fails after a failed or cancelled write, since the command would mistake
-    /// truncated input for complete.
+    /// Closes the command's input. Fails after a failed or cancelled write, or cut input would look complete.
     pub async fn end_input(&self) -> Result<(), ClientError> {
         if self.is_input_cut.load(Relaxed) {
             let detail = "the last write did not complete, so the input is not ended; close the command";

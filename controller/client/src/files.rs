@@ -1,4 +1,4 @@
-//! Keys' files and stores.
+//! Client methods for the saved files of keys, and for the stores that hold them.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 /// Minimum timeout of an attempt in which the controller waits for a drone and its store.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
-/// Minimum timeout of a fork, or of a restore that stops a backend. The controller allows 5 minutes.
+/// Minimum timeout for copying files, or for a restore that stops a backend. The controller allows 5 minutes.
 const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
 
 impl Client {
@@ -41,7 +41,7 @@ impl Client {
     }
 
     /// Saves a key's unsaved files now, even while a backend runs. If the returned state is `Saving`, the
-    /// save is still in progress. With a `checkpoint`, the save gets that name and is kept until
+    /// save is still in progress. A `checkpoint` names the save and keeps it until
     /// [`Self::forget_files_save`]; an unfinished save is then [`ClientError::OutcomeUnknown`], and can be
     /// retried.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
@@ -49,8 +49,7 @@ impl Client {
     }
 
     /// Restores a free key's files to a save, by default the last one. Unsaved changes are set aside on their
-    /// drone. With `restart` the key need not be free: its backend is terminated, and its changes are saved
-    /// first.
+    /// drone. `restart` also accepts a held key: it first terminates the backend and saves its changes.
     ///
     /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
     /// backend has written since. [`Self::files`] shows what happened.
@@ -123,14 +122,14 @@ impl Client {
         self.ask_store(self.post_without_body(["ctrl", "files", "verify"])).await
     }
 
-    /// Gathers each key's newest save in the built-in store, and returns the saves that a take-over would
-    /// lose. Retry while it is refused as `ChangeInProgress`.
+    /// Plans [`Self::take_over_files`] for the built-in store: gathers each key's newest save, and returns
+    /// the saves that would be lost. Retry while it is refused as `ChangeInProgress`.
     pub async fn prepare_files_take_over(&self) -> Result<TakeOverPlan, ClientError> {
         self.ask_store(self.post(["ctrl", "files", "take-over", "prepare"], &serde_json::json!({}))?).await
     }
 
-    /// Streams the keys of which the built-in store has a committed save, page by page. After a take-over
-    /// that includes keys which [`Self::list_files`] lacks.
+    /// Streams the keys that have a committed save in the built-in store, page by page. After
+    /// [`Self::take_over_files`], these may include keys that [`Self::list_files`] lacks.
     pub fn list_files_heads(
         &self,
         page_rows: Option<usize>,
@@ -152,7 +151,7 @@ impl Client {
         self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
     }
 
-    /// Like `ask_store`, without retries. The request spans the log and the store, so no retry is safe.
+    /// Like `ask_store`, but never retries: the request changes the Raft log and the store in separate steps.
     async fn ask_store_once<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
         self.ask_store(Call { is_repeatable: false, ..call }).await
     }

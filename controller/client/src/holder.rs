@@ -51,8 +51,7 @@ impl Client {
         Ok(self.holder_and_cluster(name, namespace).await?.map(|(holder, _)| holder))
     }
 
-    /// Stops the current holder of a key, and waits until it has lost the key. Returns that holder, or `None`
-    /// if the key was free.
+    /// Stops the holder of a key, and waits until it has lost the key. Returns that holder, if there was one.
     ///
     /// A backend is terminated gracefully. A program learns of the stop at its next renewal, and its key is free
     /// when it releases it or its lease expires. Later holders are not affected. The wait lasts through outages;

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum silence that counts as lost contact. A healthy watch can be silent for 5 s.
 const SILENCE_MS_MIN: u64 = 7_000;
-/// Timeout for looking up a new holder's ttl, which its event lacks. The lookup delays the report.
+/// Timeout for looking up a new holder's ttl, which watch events lack. The lookup delays yielding the holder.
 const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream of [`Client::watch_holder`].

@@ -46,11 +46,11 @@ pub enum LeaseState {
     Lost(Lost, Deadlines),
 }
 
-/// The channel by which a renewal round publishes a lease's state.
+/// The channel by which the renewal task publishes a lease's state.
 #[derive(Debug)]
 pub(crate) struct LeaseSender {
     pub(crate) state: watch::Sender<LeaseState>,
-    /// Whether the lease was stopped, set with `state`. The public [`Lost`] enum cannot gain a variant.
+    /// Whether the holder was told to stop. It is separate because the public [`Lost`] cannot gain a variant.
     pub(crate) was_stopped: Arc<AtomicBool>,
 }
 
@@ -60,7 +60,7 @@ impl LeaseSender {
     }
 }
 
-/// Identifies a lease within its client. The token is not enough, because a lock can be adopted twice.
+/// Identifies a lease within its client. The token does not, since `Lease::adopt` can take one lock twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaseId {
     pub(crate) token: u64,

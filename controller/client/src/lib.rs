@@ -46,8 +46,8 @@
 //!
 //! Invariants:
 //!
-//! 1. A request that may have taken effect is never reported as failed, but as [`ClientError::OutcomeUnknown`] (the design's
-//!    invariant 8). After an attempt with an unknown outcome, only a definite answer to a later attempt settles it.
+//! 1. A request that may have taken effect is never reported as failed, but as
+//!    [`ClientError::OutcomeUnknown`]. Only a definite answer to a later attempt settles an unknown outcome.
 //! 2. Every request can be retried safely. A `connect` without a key, a lock acquisition, and the changes in
 //!    `templates` send the same id in every attempt: the caller's `Idempotency-Key` or a random one. Other
 //!    requests are idempotent. The exceptions are in `files`: a restore, a deletion, the start of an import

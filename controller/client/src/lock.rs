@@ -12,13 +12,13 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Maximum renewals with which a slow acquisition tries to get deadlines that are still in the future.
+/// How often a slow acquisition may renew its new lock, to get deadlines that have not passed already.
 const CONFIRMATIONS_MAX: usize = 3;
-/// Shortest interval between rounds of attempts during a wait. It equals the controllers' `Retry-After`.
+/// Shortest interval between retries while waiting for a key. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
-/// Minimum time between two warnings that the cluster is not responding to a wait.
+/// Minimum time between two warnings that the cluster is not responding while a call waits for a key.
 pub(crate) const WARN_EVERY_MS: u64 = 60_000;
-/// Timeout for withdrawing an acquisition. If the withdrawal fails, the key expires.
+/// Timeout for undoing a failed or cancelled acquisition. If that fails too, the key is left to expire.
 pub(crate) const WITHDRAW_MS: u64 = 2_000;
 
 /// Returns whether `error` is transient, and says nothing about the key.
@@ -35,7 +35,7 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // `BadResponse` is a gateway's error page. Its 429 and 502 to 504 count as lost attempts instead.
+        // `BadResponse` is a gateway's error page. A 429 or 502 to 504 page is reported as another error.
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }
@@ -43,11 +43,11 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
 
 /// An acquisition that may hold a key unknown to its caller. Dropping it frees the key in the background.
 struct Unsettled {
-    /// The client to withdraw with. Once the token is known, it is pinned to the granting cluster.
+    /// The client that will free the key. Once the token is known, it is pinned to the granting cluster.
     client: Client,
-    /// The claim to withdraw, or `None` if there is nothing to undo.
+    /// The request that undoes the acquisition by its random id, or `None` if there is nothing to undo.
     claim: Option<WithdrawClaim>,
-    /// The token, once known. The key is then released by token, which unlike a withdrawal leaves no record.
+    /// The fencing token, once known. The key is then released by it, since withdrawing leaves a record.
     token: Option<u64>,
 }
 
@@ -73,7 +73,7 @@ impl Unsettled {
         })
     }
 
-    /// Spawns the withdrawal as a task, so that it outlives the caller's future.
+    /// Frees the key in a spawned task, which outlives the caller's future.
     fn withdraw(&mut self) -> Option<JoinHandle<()>> {
         Some(Handle::try_current().ok()?.spawn(self.withdrawal()?))
     }
@@ -187,8 +187,8 @@ impl Client {
         }
     }
 
-    /// Returns an acquisition's deadlines, counted from `called_ms`. Renews first if the response was late,
-    /// or may be a replay, whose deadlines count from the first attempt.
+    /// Returns an acquisition's deadlines, counted from `called_ms`. Renews the lock first if the response
+    /// was late, or may repeat the result of an earlier attempt, whose deadlines began earlier.
     async fn confirm(
         &self,
         request: &AcquireLock,

@@ -1,4 +1,4 @@
-//! Join tokens and machines. Hidden methods serve `holdfast join`, `leave` and `machines`, and may change.
+//! Join tokens and machines. The `#[doc(hidden)]` methods serve the `holdfast` CLI, and may change.
 
 use crate::client::{Client, loss_query};
 use crate::error::ClientError;
@@ -35,8 +35,7 @@ impl Client {
         Ok(self.run(&self.get(["ctrl", "machines"])).await?.json::<MachineList>()?.machines)
     }
 
-    /// Removes a machine's controller from the members, and revokes the machine's tokens. The key URLs that
-    /// they have issued stay valid.
+    /// Removes a machine's controller from the members, and revokes its tokens. Its key URLs stay valid.
     pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
         self.remove_machine_with(name, false).await
     }

@@ -1,4 +1,4 @@
-//! A key's output of the last week, and a backend's last probe and slow files.
+//! Reads from drones: a key's output of the last week, a backend's last probe, and files that slow its saves.
 
 use crate::client::{Client, OutputStream, key_query};
 use crate::error::ClientError;

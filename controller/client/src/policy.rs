@@ -10,7 +10,7 @@ const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
 /// Default timeout of one attempt: just above the 5 s within which a controller responds, if only with an
 /// error. `connect` has its own timeout.
 const ATTEMPT_MS_DEFAULT: u64 = 6_000;
-/// The initial backoff after all controllers were tried without success. It doubles with each round.
+/// The initial backoff after all controllers were tried without success. It doubles with each such pass.
 const BACKOFF_MS_MIN: u64 = 20;
 pub(crate) const BACKOFF_MS_MAX: u64 = 500;
 /// Longest `Retry-After` that is honoured, in milliseconds.
@@ -92,7 +92,7 @@ pub(crate) struct Plan {
     pub(crate) maybe_applied: bool,
     /// The number of completed passes over all controllers.
     round: u32,
-    /// The controllers that were asked in this round.
+    /// The controllers that were asked in the current pass over all of them.
     tried: Vec<String>,
     /// When each controller that sent a `Retry-After` may be asked again.
     not_before_ms: HashMap<String, u64>,
@@ -218,8 +218,7 @@ pub(crate) fn backoff_ms(round: u32, jitter: f64) -> u64 {
     u64::try_from(pause.as_millis()).unwrap_or(BACKOFF_MS_MAX)
 }
 
-/// Returns how long to wait for a renewal before hedging at the next controller. `left_ms` is the time until
-/// the soft deadline.
+/// Returns the delay before a renewal also tries the next controller, `left_ms` before the soft deadline.
 pub(crate) fn renewal_overdue_ms(left_ms: u64) -> u64 {
     (left_ms / 4).clamp(50, 2_000)
 }

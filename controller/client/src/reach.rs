@@ -12,8 +12,7 @@ const ATTEMPT_MS: u64 = 25_000;
 const PATHS_ATTEMPT_MS: u64 = 45_000;
 
 impl Client {
-    /// Tests the path from every connected proxy to every drone of its cluster. Can take 40 s, and needs an
-    /// `admin` token.
+    /// Tests whether each connected proxy reaches its cluster's drones. Can take 40 s, and needs `admin`.
     pub async fn proxy_paths(&self) -> Result<ProxyPaths, ClientError> {
         let call = Call { attempt_ms: PATHS_ATTEMPT_MS, ..self.get(["ctrl", "cluster", "paths"]) };
         self.transport.run(&call, self.options()).await?.json()

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 /// How long batching is disabled after a batch was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// How long a sender waits for a batch before starting the next, in case only that connection is dead.
+/// How long a batch may go unanswered before the next is sent anyway, in case only its connection is dead.
 const STALL: Duration = Duration::from_millis(250);
 
 type Queue = Arc<BatchQueue<SharedAttempt>>;
@@ -73,7 +73,7 @@ impl Transport {
         loop {
             run_ready_tasks().await;
             let Some(calls) = queue.take() else { return };
-            // Send a lone call on its own route, where it can wait for a key without occupying a sender.
+            // Send a lone call unbatched, so that it can wait for a key without occupying this task.
             if calls.len() == 1 || self.is_falling_back() {
                 continue;
             }
@@ -100,9 +100,9 @@ impl Transport {
     fn settle(&self, queue: &Queue, calls: Vec<QueuedCall<SharedAttempt>>, ended: EndedBatch) {
         let EndedBatch { url, attempt, leader } = ended;
         match attempt.status() {
-            // Another cluster responded: send each call alone, since each decides whether to follow the move.
+            // Another cluster responded. Send each call alone, so that each decides whether to switch to it.
             Some(MISDIRECTED_STATUS) => return,
-            // A 0.7 controller or a gateway rejects batches. Fall back without marking the URL as failed.
+            // A gateway or a version 0.7 controller rejects batches. Unbatch, but keep using the URL.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }
@@ -157,8 +157,8 @@ fn batch_of(queue: &Queue, calls: &[QueuedCall<SharedAttempt>]) -> Call {
     }
 }
 
-/// Returns the element of `calls` for `call`, unless it is too large to share a request. The body is copied
-/// byte for byte, since a retry under the same `Idempotency-Key` must have the same digest.
+/// Returns the JSON of `call` for a batch's `calls` array, unless it is too large to batch. The body is
+/// copied byte for byte, since a retry under the same `Idempotency-Key` must have the same digest.
 fn call_json(verb: &str, call: &Call) -> Option<Vec<u8>> {
     let body = call.body.as_deref()?;
     let mut json = Vec::with_capacity(body.len() + 96);

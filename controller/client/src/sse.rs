@@ -15,7 +15,6 @@ pub(crate) struct Event {
     pub(crate) data: String,
 }
 
-/// Why a stream cannot be read further.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SseError {
     #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
@@ -35,7 +34,7 @@ pub(crate) struct Parser {
     id: Option<String>,
     data: Option<String>,
     ready: VecDeque<Event>,
-    /// The id of the last complete block, with or without data.
+    /// The event id as of the last block that a blank line has ended, even one without data.
     complete_id: Option<String>,
 }
 

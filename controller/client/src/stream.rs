@@ -156,8 +156,7 @@ impl Client {
     /// shows every change that they make or do not see yet. If it cannot start, its first item is the error.
     ///
     /// The stream never ends. After an error, the next read reconnects and resumes. Only `Gone` is permanent:
-    /// events were lost during a long interruption, or another cluster has replaced the watched one. Then
-    /// list the keys again.
+    /// events were lost, or another cluster has replaced the watched one. Then list the keys again.
     pub fn watch_keys(
         &self,
         watch: KeyWatch,
@@ -287,7 +286,7 @@ fn gone_if_moved(error: ClientError) -> ClientError {
 }
 
 impl Watching {
-    /// Switches to the connection `events`, and pins its cluster, since positions are valid only there.
+    /// Switches to the connection `events`, and stays with its cluster: event ids are valid only there.
     fn continue_on(&mut self, events: Events) {
         self.client = self.client.pinned_to(events.cluster.clone());
         self.open = Some(Events { contact: self.contact.clone(), ..events });
@@ -313,8 +312,7 @@ impl Watching {
                 self.pauses.event_came();
                 return Ok(event);
             }
-            // All events were returned. The controller may since have advanced the position past events that
-            // this watch filters out.
+            // Resume from the stream's last id, which may be past events that this watch filters out.
             let last_id = open.parser.last_id().and_then(|id| id.parse().ok());
             self.watch.from = last_id.or(self.watch.from);
             self.open = None;

@@ -47,17 +47,17 @@ impl Client {
             .json()
     }
 
-    /// Gets the last ten versions of a template, and its trial.
+    /// Gets the last ten versions of a template, and the trial of a new version if one is in progress.
     pub async fn template_versions(&self, name: &str) -> Result<TemplateHistory, ClientError> {
         self.run(&self.get(below(name, "versions")?)).await?.json()
     }
 
-    /// Starts a trial: one backend at a time runs the new version, until the cluster releases it or it fails.
+    /// Tries a new template version on one backend at a time, until it becomes the current version or fails.
     pub async fn start_trial(&self, name: &str, request: &TrialRequest) -> Result<TrialInfo, ClientError> {
         self.change_once(self.post(below(name, "trial")?, request)?).await
     }
 
-    /// Withdraws the version on trial, and leaves its backend running. Returns whether there was one.
+    /// Cancels the trial of a new version, and leaves its backend running. Returns whether there was a trial.
     pub async fn withdraw_trial(&self, name: &str) -> Result<bool, ClientError> {
         let call = self.delete(below(name, "trial")?);
         Ok(self.change_once::<DrainResult>(call).await?.updated)
@@ -90,7 +90,7 @@ impl Client {
         self.listing(&["ctrl", "templates"], "templates", Vec::new(), page_rows)
     }
 
-    /// Deletes a template that no kept key uses, with its key URLs and alarms. Its backends keep running.
+    /// Deletes a template, its key URLs and alarms, unless [`Self::keep_key`] uses it. Backends keep running.
     pub async fn delete_template(&self, name: &str) -> Result<(), ClientError> {
         let call = self.delete(path(name)?);
         self.change_once::<DrainResult>(call).await.map(drop)
@@ -106,8 +106,8 @@ impl Client {
         self.change_key("unkeep", &KeyName { name: name.to_owned(), namespace: namespace.to_owned() }).await
     }
 
-    /// Sets or moves a key's alarm. Once it is due, the key is kept until its backend moves or deletes the
-    /// alarm, or exits with 0.
+    /// Sets or moves a key's alarm. Once the alarm is due, the leader starts the key whenever it is free,
+    /// until its backend moves or deletes the alarm, or exits with 0.
     pub async fn wake_key(&self, request: &WakeKey) -> Result<AlarmInfo, ClientError> {
         self.change_once(self.post(["ctrl", "key", "wake"], request)?).await
     }
@@ -118,7 +118,7 @@ impl Client {
         self.change_key("cancel-alarm", &key).await
     }
 
-    /// Streams the keys that are kept or suspended, or only those that are kept with `template`.
+    /// Streams the keys that are kept running or whose starts are suspended, optionally only for `template`.
     pub fn list_kept_keys(
         &self,
         template: Option<String>,
@@ -143,7 +143,7 @@ impl Client {
         Ok(done.updated)
     }
 
-    /// Sends `call` with an `Idempotency-Key`, so that a retry neither repeats the change nor reports none.
+    /// Sends `call` with an `Idempotency-Key`, so that a retry returns the first attempt's result.
     pub(crate) async fn change_once<T: DeserializeOwned>(&self, mut call: Call) -> Result<T, ClientError> {
         call.idempotency_key.get_or_insert_with(random_idempotency_key);
         self.run(&call).await?.json()

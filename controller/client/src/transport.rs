@@ -37,14 +37,14 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
-/// Timeout of an attempt beyond its wait. A controller may need 5 s for a read and 5 s for a log entry.
+/// How long an attempt may outlast its wait for a key. A controller may need 5 s to read and 5 s to commit.
 const AFTER_WAIT_MS: u64 = 12_000;
-/// Time for retries after a wait, so that losing its last attempt does not leave the outcome unknown.
+/// Time for retries after the wait for a key ends, so that a lost last attempt can still be resolved.
 const LAST_RETRY_MS: u64 = 2_000;
-/// The silence after which a request's or stream's controller is probed, and the minimum probe timeout.
+/// How long a request or stream may be silent before its controller is probed. Also the least probe timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// Pause within a probe while the controller names no leader.
+/// Pause between the requests of a health probe, while the controller names no leader.
 const PROBE_POLL: Duration = Duration::from_millis(100);
 
 /// A span of `CLOCK_BOOTTIME`, such as a request's wait over all its attempts.
@@ -107,7 +107,7 @@ pub(crate) struct Call {
     pub(crate) retries_overloaded: bool,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) claim: Option<String>,
-    /// Whether to mark the acquired lock as managed.
+    /// Whether to tell the controller that this program releases the lock by itself once its work has ended.
     pub(crate) is_managed: bool,
     /// The call's field name in a batch, if its first attempt may be batched.
     pub(crate) batch_verb: Option<&'static str>,
@@ -116,7 +116,7 @@ pub(crate) struct Call {
     pub(crate) connects_patiently: bool,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
-    /// Timeout of an attempt without a wait. It covers the whole response, or the headers of a stream.
+    /// Timeout of an attempt that waits for no key. It covers the whole response, or a stream's headers.
     pub(crate) attempt_ms: u64,
     pub(crate) stream: bool,
 }
@@ -167,8 +167,8 @@ pub(crate) enum Attempt {
     OtherCluster(String),
     Lost(String),
     Garbled(String),
-    /// A non-controller, such as a load balancer without healthy targets, responded with this status at a URL
-    /// that has served the cluster before.
+    /// Something other than a controller, such as a load balancer without healthy targets, responded with
+    /// this status at a URL that has served the cluster before.
     NotOurs(u16, String),
 }
 
@@ -180,7 +180,7 @@ impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
-            // Treat this as indefinite, since another cluster cannot know the outcome of an earlier attempt.
+            // Leave the outcome open, since another cluster cannot know what an earlier attempt did.
             Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
@@ -199,7 +199,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Report `BadResponse`, so that a renewal round can detect a gateway that refuses its route.
+            // Report `BadResponse`, so that lease renewal can detect a gateway that refuses its route.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -240,9 +240,9 @@ pub(crate) struct Transport {
     token_file: Option<TokenFile>,
     /// A lock per controller URL, so that only one call probes it at a time and the others reuse the result.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Counts the responses to all probes, whether or not they pass.
+    /// Counts the responses to all health probes, whether or not the controller was healthy.
     probe_responses: AtomicU64,
-    /// Tracks background withdrawals: each holds a receiver until it finishes.
+    /// Tracks the background tasks that undo cancelled acquisitions. Each holds a receiver until it finishes.
     pub(crate) withdrawals: watch::Sender<()>,
     pub(crate) batches: BatchQueues<SharedAttempt>,
     /// The time until which batching is disabled, on `CLOCK_BOOTTIME`.
@@ -294,8 +294,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Runs one round of a call that may wait. Retries last until the usual deadline from the start of the
-    /// wait, or for up to another such period while the wait lasts.
+    /// Sends a call that may wait for a key, with retries. These last for `options.deadline_ms` from the
+    /// start of `wait`, or for up to that long from now while `wait` has time left.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -338,7 +338,7 @@ impl Transport {
         Box::pin(self.retry(&call, plan, retries, shared.map(|shared| (shared, needed)), attempts)).await
     }
 
-    /// Sends `call` unbatched, with retries. `shared` is a failed batched attempt, with its initial patience.
+    /// Sends `call` unbatched, with retries. `shared` is its failed batched attempt, with the timeout level.
     async fn retry(
         &self,
         call: &Call,
@@ -654,7 +654,7 @@ impl Transport {
         (ended.unwrap_or_else(|_| Attempt::timed_out(limit)), leader)
     }
 
-    /// Lets the members listed by the controller at `from` inherit its access token for later calls.
+    /// Lets later calls send the access token of the controller at `from` to the members that it has listed.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
         self.members.list().follow(from, &member_urls(info));
     }
@@ -719,7 +719,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
     let lost = matches!(status, 429 | 502..=504);
     let detail = || format!("status {status}: {:?}", excerpt(body));
     match serde_json::from_slice::<ApiError>(body) {
-        // Accept a retryable refusal without a cluster id, which a controller that is still starting sends.
+        // Accept a retryable refusal even without a cluster id, which a starting controller does not send.
         Ok(error) if !is_not_ours || lost => {
             Attempt::Refused(error, status, retry_after_s.map(|seconds| seconds.saturating_mul(1_000)))
         }

@@ -89,7 +89,7 @@ impl Client {
         let lease = &*unreleased.0.insert(Lease::acquire(self, request).await?);
         let armed = self.ends_process.then(|| watchdog::arm(&request.name, lease.states()));
         let armed = armed.transpose().map_err(HoldError::NoWatchdog)?;
-        // Yield, or blocking work would starve a new renewal task in this worker's LIFO slot.
+        // Yield, or blocking work would starve a new renewal task that tokio has queued on this thread.
         tokio::task::yield_now().await;
         let result = until_lost(lease, work).await;
         drop(armed);

@@ -12,7 +12,7 @@ use std::{io, process, thread};
 use tokio::sync::watch;
 
 const CHECK_EVERY_MS: u64 = 100;
-/// If a loss is first seen this long after its soft deadline, the process must have been suspended.
+/// If a lease is first seen lost this long after its soft deadline, the process must have been suspended.
 const SLEPT_MS_MIN: u64 = 3 * CHECK_EVERY_MS;
 /// How long the final message may block on standard error.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);

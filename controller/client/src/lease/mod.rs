@@ -116,9 +116,8 @@ impl Lease {
         matches!(*self.state.borrow(), LeaseState::Held(deadlines) if boot_ms() < deadlines.soft_at_ms)
     }
 
-    /// Returns whether the lease was stopped by [`Client::stop_key`] or `holdfast keys stop`. A stop moves
-    /// the soft deadline to the moment when the lease learns of it, so [`Self::lost`] returns
-    /// [`Lost::Deadline`].
+    /// Returns whether the lease was stopped by [`Client::stop_key`] or `holdfast keys stop`. The soft
+    /// deadline then passes as soon as the lease learns of it, so [`Self::lost`] returns [`Lost::Deadline`].
     pub fn was_stopped(&self) -> bool {
         self.was_stopped.load(Ordering::Relaxed)
     }

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 /// How long a release is retried in the background. After that the key expires.
 const RETRY_MAX: Duration = Duration::from_secs(600);
 
-/// A release that continues in the background if it is dropped before it is settled.
+/// A lock release that continues in the background if it is dropped before it has a definite result.
 struct PendingRelease {
     client: Client,
     held: ReleaseLock,
@@ -28,7 +28,7 @@ impl Drop for PendingRelease {
             && let Ok(runtime) = Handle::try_current()
         {
             self.client.background.releases.is_failing.store(true, Ordering::Relaxed);
-            // Use the default options, since the caller's deadline may be too short for every controller.
+            // Use the default options, since the caller's deadline may be too short to try every controller.
             let request_id = self.client.options().request_id.clone();
             let client = self.client.with_options(RequestOptions { request_id, ..RequestOptions::default() });
             let held = self.held.clone();

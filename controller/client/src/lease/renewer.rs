@@ -1,4 +1,4 @@
-//! The task that renews one round. It sends the requests that its [`RenewalSchedule`] says are due.
+//! The task that renews one round, a set of locks that share a request, as its [`RenewalSchedule`] says.
 
 use super::schedule::{LockOutcome, Renewal, RenewalSchedule};
 use super::sleep_until;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 
-/// Maximum number of single-lock renewals per round that are in flight or wait for a slot.
+/// Maximum number of single-lock renewals that one task has in flight or waiting to be sent.
 const SINGLES_MAX: usize = 16;
 
 /// The fields of a [`Call`] that differ between the attempts of a renewal.
@@ -35,9 +35,9 @@ pub(super) struct Renewer {
     client: Client,
     round: String,
     namespace: String,
-    /// Bounds the requests, and so the connections, of all rounds with this ttl.
+    /// Bounds the concurrent requests, and so the connections, of all renewal tasks with this ttl.
     slots: Arc<Semaphore>,
-    /// The round's schedule. Only this task locks it, so borrowing a lease's state cannot cause a deadlock.
+    /// Only this task locks the schedule, so a caller that borrows a lease's state cannot deadlock with it.
     schedule: Mutex<RenewalSchedule>,
 }
 
@@ -53,7 +53,7 @@ impl Renewer {
         }
     }
 
-    /// Runs until the last lease of the round is dropped.
+    /// Renews the leases that `changes` adds, until the last of them is dropped.
     pub(super) async fn run(self, mut changes: mpsc::UnboundedReceiver<RoundChange>) {
         let mut in_flight = FuturesUnordered::new();
         loop {
@@ -87,7 +87,7 @@ impl Renewer {
     /// Tries the controllers in turn until one responds or the locks are gone. An overdue attempt stays in
     /// flight alongside later ones, since the whole cluster may be slow.
     async fn renew(&self, renewal: Renewal, urgent_ms: u64) -> Renewal {
-        // Once the renewal is urgent, proceed without a slot: an extra connection is better than a lost lock.
+        // Once the renewal is urgent, skip the request limit: an extra connection is better than a lost lock.
         let _slot = tokio::select! {
             biased;
             slot = self.slots.acquire() => slot.ok(),
@@ -101,8 +101,8 @@ impl Renewer {
         let mut awaited = Vec::new();
         while let Some(left_ms) = time_left() {
             let url = self.client.transport.next_in_turn(&mut asked);
-            // The first attempt can reuse a pooled connection. Allow only one patient attempt per controller,
-            // so that long attempts do not pile up in an outage.
+            // The first attempt can reuse a pooled connection. Later ones get a long connect timeout, but
+            // only one per controller at a time, so that they do not pile up in an outage.
             let connects_patiently = !take(&mut is_first) && !awaited.contains(&url);
             let is_long = connects_patiently || in_flight.is_empty();
             let attempt_ms = if is_long { left_ms } else { self.client.options().attempt_ms };
@@ -162,7 +162,7 @@ impl Renewer {
                 }
                 Ok(())
             }
-            // A gateway may refuse the route or the size of a round, and still pass single renewals.
+            // A gateway may refuse the route or size of a multi-lock renewal, yet pass single ones.
             Err(error) if renewal == Renewal::Round && is_rejection(&error) => {
                 tracing::debug!(locks, %error, "a round was refused, so its leases are renewed singly");
                 self.schedule.lock().fall_back(boot_ms());
@@ -204,7 +204,7 @@ impl Renewer {
         }
     }
 
-    /// Sends one round renewal, and returns each lock's outcome by token.
+    /// Renews several locks with one request, and returns each lock's outcome by token.
     async fn send_round(
         &self,
         request: &RenewLocks,

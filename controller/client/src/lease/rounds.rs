@@ -1,4 +1,4 @@
-//! Assigns each lease of a client to a renewal round, in which it stays until it is dropped.
+//! Assigns each lease of a client, for its lifetime, to a round: a set of locks that one request renews.
 
 use super::renewer::Renewer;
 use crate::background::{LeaseClass, LockRounds, RoundChange, RoundsOfClass, RunningRound};
@@ -12,14 +12,14 @@ use std::sync::atomic::Ordering;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
-/// Maximum renewals in flight for the locks of one ttl, not counting urgent ones.
+/// Maximum renewal requests in flight for the locks of one ttl. A renewal that is running late may exceed it.
 const SLOTS: usize = 6;
 /// The minimum bytes charged per lock, so that one budget limits both the size and the lock count of a
 /// request. It leaves 4 KiB for the request's other fields.
 const LOCK_BYTES_MIN: usize = (BODY_BYTES_MAX - 4096) / ROUND_LOCKS_MAX;
 /// The size of a lock's JSON without its name.
 const LOCK_FRAME_BYTES: usize = r#"{"name":"","token":18446744073709551615},"#.len();
-/// Maximum number of rounds searched for room for a new lock. The next search continues from there.
+/// Maximum number of renewal rounds searched for room for a new lock. The next search continues from there.
 const SEARCHED_ROUNDS_MAX: usize = 8;
 
 impl RunningRound {
@@ -29,7 +29,7 @@ impl RunningRound {
     }
 }
 
-/// Keeps a lease in its round until it is dropped.
+/// Keeps a lease in its renewal round until this value is dropped.
 #[derive(Debug)]
 pub(super) struct RoundMember {
     id: LeaseId,
@@ -38,7 +38,7 @@ pub(super) struct RoundMember {
 }
 
 impl RoundMember {
-    /// Stops renewing the lease. The result keeps the round alive, so that new leases can reuse it.
+    /// Stops renewing the lease. The returned sender keeps the renewal task alive for new leases to reuse.
     pub(super) fn leave(self) -> mpsc::UnboundedSender<RoundChange> {
         self.changes.clone()
     }
@@ -51,7 +51,7 @@ impl Drop for RoundMember {
     }
 }
 
-/// Adds a lock to a round, which renews it from now on.
+/// Adds a lock to a renewal round, whose task renews it from now on.
 pub(super) fn join(
     client: &Client,
     held: &HeldLock,
@@ -92,7 +92,7 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     rounds.push_front(RunningRound { changes: changes.downgrade(), room: Arc::clone(&room) });
     let member = RoundMember { id, changes, _room: Arc::clone(&room).try_acquire_many_owned(bytes).ok() };
     let renewer = Renewer::new(client, held.namespace.clone(), class.window_ms, Arc::clone(&of_class.slots));
-    // Unlock first: a runtime that is shutting down drops the task within `spawn`, which takes this mutex.
+    // Unlock first: a runtime that is shutting down drops the task in `spawn`, and that drop locks `classes`.
     drop(classes);
     let listed = ListedRound { client: client.clone(), class, namespace: held.namespace.clone(), room };
     tokio::spawn(async move {
@@ -102,13 +102,13 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     member
 }
 
-/// Returns the bytes charged for a lock in a request. A name has no control characters to escape.
+/// Returns the bytes that a lock counts for in a renewal request. A name has no control characters to escape.
 fn room_for(name: &str) -> u32 {
     let bytes = LOCK_FRAME_BYTES + name.len() + name.matches(['"', '\\']).count();
     u32::try_from(bytes.max(LOCK_BYTES_MIN)).unwrap_or(u32::MAX)
 }
 
-/// Removes a round from [`LockRounds`] when its task ends or is cancelled.
+/// Removes a renewal round from [`LockRounds`] when its task ends or is cancelled.
 struct ListedRound {
     client: Client,
     class: LeaseClass,

@@ -1,5 +1,5 @@
-//! The renewal schedule of one round: decides which request is due, and applies responses to its locks. It
-//! uses no IO or clock. All times are in milliseconds of `CLOCK_BOOTTIME`.
+//! The renewal schedule of a set of locks that share requests (a round): decides which request is due, and
+//! applies the responses. It uses no IO or clock. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::lease_state::{Deadlines, LeaseId, LeaseSender, LeaseState, Lost};
 use crate::policy::renewal_pause_ms;
@@ -7,12 +7,12 @@ use holdfast_api::lock::NamedLock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-/// How long the locks are renewed singly after their round was refused.
+/// How long the locks are renewed one by one after a request to renew them together was refused.
 const FALLBACK_MS: u64 = 60_000;
 /// The longest delay of a new lock that is already due, so that it can share a renewal with others.
 const JOIN_DELAY_MS_MAX: u64 = 1_000;
 
-/// The locks that one request renews.
+/// Which locks one request renews: all of the schedule's, or a single one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Renewal {
     Round,
@@ -23,7 +23,7 @@ pub(super) enum Renewal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LockOutcome {
     Renewed(Deadlines),
-    /// The renewal is prevented, or the response omits the lock. Its deadlines stand.
+    /// An operator has blocked renewal, or the response omits the lock. The old deadlines still apply.
     Unconfirmed,
     Stopped,
     NotHolder,
@@ -57,7 +57,7 @@ impl RenewalSchedule {
     pub(super) fn add(&mut self, id: LeaseId, name: String, sender: LeaseSender, now_ms: u64) {
         let LeaseState::Held(deadlines) = *sender.state.borrow() else { return };
         let mut due_ms = deadlines.renew_at_ms;
-        // Delay an overdue new lock briefly, or each of many slow acquisitions would trigger a whole round.
+        // Delay an overdue new lock briefly, or each of many slow acquisitions would renew all the locks.
         if !self.locks.is_empty() {
             let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
             due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
@@ -100,7 +100,7 @@ impl RenewalSchedule {
         if self.is_round_in_flight { None } else { self.by_due.first().map(|(due_ms, _)| *due_ms) }
     }
 
-    /// Begins a renewal if one is due. Also returns the time from which it is too urgent to queue.
+    /// Begins a renewal if one is due. Also returns the time from which it may bypass the request limit.
     pub(super) fn begin(&mut self, now_ms: u64) -> Option<(Renewal, u64)> {
         let due_ms = self.next_due_ms().filter(|due_ms| *due_ms <= now_ms)?;
         self.is_round_in_flight = self.locks.len() > 1 && now_ms >= self.singly_until_ms;
@@ -116,7 +116,7 @@ impl RenewalSchedule {
         self.is_round_in_flight &= renewal != Renewal::Round;
     }
 
-    /// Records that the round was refused. Its locks remain due.
+    /// Records that renewing all locks at once was refused. They remain due, and are renewed one by one.
     pub(super) fn fall_back(&mut self, now_ms: u64) {
         self.singly_until_ms = now_ms + FALLBACK_MS;
     }
@@ -130,8 +130,8 @@ impl RenewalSchedule {
         locks.map(|(id, lock)| (*id, NamedLock { name: lock.name.clone(), token: id.token })).unzip()
     }
 
-    /// Returns the time left for `renewal`, or `None` if its locks are gone. A round uses its latest soft
-    /// deadline, so that one prevented lock does not cut the others' attempts short.
+    /// Returns the time left for `renewal`, or `None` if its locks are gone. For several locks the latest
+    /// soft deadline counts, so that one unrenewable lock does not cut the others' attempts short.
     pub(super) fn left_ms(&self, renewal: Renewal, now_ms: u64) -> Option<u64> {
         let soft_at_ms = match renewal {
             Renewal::Round => self.by_soft_deadline.last()?.0,
@@ -168,7 +168,7 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // Retry, since renewal may be allowed again, but less often if the round has other locks.
+            // Retry, since renewal may be allowed again, but less often if other locks share the request.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {

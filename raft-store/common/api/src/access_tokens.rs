@@ -30,8 +30,7 @@ pub struct CreateAccessToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub expires_in_ms: Option<u64>,
-    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
-    /// role.
+    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,
@@ -82,8 +81,7 @@ pub struct AccessTokenInfo {
     /// Remaining lifetime in milliseconds; absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
-    /// role.
+    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,
@@ -122,8 +120,7 @@ pub struct AccessInfo {
     #[serde(flatten)]
     #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,
-    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
-    /// role.
+    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,

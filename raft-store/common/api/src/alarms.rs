@@ -133,7 +133,7 @@ pub struct AlarmInfo {
     /// When the alarm is due, in RFC 3339 and UTC.
     #[schema(format = DateTime)]
     pub at: String,
-    /// Whether the leader has recorded the alarm as due. From then on the key is treated as a kept key.
+    /// Whether the leader has recorded the alarm as due. It then starts the key whenever the key is free.
     pub due: bool,
     /// The template that the alarm starts.
     pub template: String,

@@ -42,11 +42,11 @@ pub struct BatchCall<'a> {
     #[serde(default, borrow, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<ConnectRequest>)]
     pub connect: Option<&'a RawValue>,
-    /// Equivalent to the header `x-holdfast-claim`.
+    /// The random id that all attempts of one acquisition share, as in the header `x-holdfast-claim`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub claim: Option<Cow<'a, str>>,
-    /// Equivalent to the header `x-holdfast-managed`.
+    /// Whether the holder releases the lock by itself after its work, as in the header `x-holdfast-managed`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub managed: bool,
     /// Equivalent to the header `Idempotency-Key`. An unbatched retry must repeat the body byte for byte.

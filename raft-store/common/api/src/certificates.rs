@@ -143,8 +143,7 @@ pub struct CertificateInfo {
     pub dns_problem: Option<String>,
 }
 
-/// One page of GET `/ctrl/certificates`, or the certificates that a POST installed. A page can be empty even
-/// if more follow.
+/// One page of GET `/ctrl/certificates`, possibly empty even if more follow, or what a POST installed.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CertificatePage {

@@ -36,7 +36,7 @@ pub struct AcmeChallenges {
 pub struct ChallengeZone {
     /// The domain, in lower case and without a trailing dot.
     pub domain: String,
-    /// The TXT values to serve: that of the pending order, and any set by a Plane proxy.
+    /// The TXT values to serve: that of the pending certificate order, and any set by one of Plane's proxies.
     pub txt: Vec<String>,
 }
 

@@ -17,7 +17,7 @@ pub const CODE_DIR: &str = "/run/holdfast-code";
 pub const CODE_OBJECT_PATH: &str = "/ctrl/templates/{name}/code/object";
 /// Maximum bytes of an object in one [`CodeJob`] or [`CodeReply`].
 pub const PIECE_BYTES_MAX: usize = 512 << 10;
-/// Largest object of an upload, in bytes. A pack has 4 MiB, and a manifest at most twice that.
+/// Largest object of a code upload, in bytes. A pack of file data has 4 MiB, and a manifest at most 8 MiB.
 pub const CODE_OBJECT_BYTES_MAX: usize = 9 << 20;
 /// Maximum number of objects in one [`CodeReply::Listing`].
 pub const LISTED_OBJECTS_MAX: usize = 4096;
@@ -33,13 +33,13 @@ pub(crate) fn read_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SaveI
     }
 }
 
-/// The response to POST `/ctrl/templates/{name}/code/upload`. An upload holds no lease.
+/// The response to POST `/ctrl/templates/{name}/code/upload`. Uploading code locks no key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CodeUpload {
-    /// The id for the new save. Its last number is the controller's time, in milliseconds since 1970.
+    /// The id of the save that will hold the code. Its last number is the controller's Unix time in ms.
     #[schema(value_type = String)]
     pub id: SaveId,
-    /// The last save, which is the parent of the new one.
+    /// The save of the template's last uploaded code, which is the parent of the new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
     /// Whether the new save may refer to the objects of `head`, and a template may name `head` if nothing has
@@ -54,8 +54,7 @@ pub struct CodeCommit {
     pub save: Save,
 }
 
-/// The response to POST `/ctrl/templates/{name}/code/fetch`: the download status of each drone that could
-/// start the template.
+/// The response to POST `/ctrl/templates/{name}/code/fetch`: the download status of each eligible drone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CodeFetch {
     /// The drones that have the code.
@@ -115,7 +114,7 @@ pub struct ObjectPiece {
 /// The result of a [`CodeJob`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CodeReply {
-    /// The drone has the version, or has accepted the piece. After the last piece the object is durable.
+    /// The drone has the requested code, or has accepted the uploaded piece. The last piece makes it durable.
     Done {},
     /// The download is still in progress after [`FETCH_WAIT`].
     Fetching {

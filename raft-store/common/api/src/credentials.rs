@@ -12,8 +12,7 @@
 //!    token and all later traffic.
 //! 4. If tokens are in use, a learned URL that may not inherit one is not used at all.
 //! 5. If an `http` URL responds with [`TLS_ONLY_HEADER`], the same host and port are added with `https`. The
-//!    `http` URL stays in use, so a forged response cannot cut a program off, and an operator can turn TLS
-//!    off again.
+//!    `http` URL stays in use, since the response may be forged, or TLS may be turned off again.
 
 use crate::{AccessToken, ControllerUrl};
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@ pub const PROBE: &str = "probe_as_visitor";
 const SAVE: &str = "files.save";
 const HOME: &str = "files.home";
 
-/// Returns whether the key's directory is `HOME` by default. An image may need its own home directory.
+/// Returns whether the key's directory is `HOME` by default. A container image may need its own home.
 fn is_home_by_default(executable: &Value) -> bool {
     executable.get("command").is_some() && executable["env"].get("HOME").is_none()
 }

@@ -21,13 +21,12 @@ pub enum DeliveryStep {
     Response,
 }
 
-/// Consecutive failures at one step. They are tracked per host for routes, per backend for connections and
-/// per key for responses.
+/// Consecutive failures at one delivery step: per host to route, per backend to connect, per key to respond.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryFailure {
     /// The step that failed.
     pub step: DeliveryStep,
-    /// The last backend's id or, for a route, the last [`crate::key_url::Question`], which may hold a token.
+    /// The last backend's id, or the last unroutable [`crate::key_url::Question`], which may hold a token.
     pub target: String,
     /// The last cause, in human-readable form.
     pub cause: String,

@@ -59,7 +59,7 @@ pub struct DroneHandshake {
     pub version: VersionInfo,
     /// The drone's name.
     pub name: String,
-    /// Extension: a random id for this run of the drone's process. A Plane drone has none.
+    /// Extension: a random id for this run of the drone's process. Plane's own drones send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
     /// Extension: a random id of the data directory, valid on one machine only. A handshake must give both
@@ -69,7 +69,7 @@ pub struct DroneHandshake {
     /// Extension: the drone's labels and capacity.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Extension: the drone supports per-key lease timelines ([`crate::http::RunOptions::lease`]).
+    /// Extension: the drone supports per-key lease durations ([`crate::http::RunOptions::lease`]).
     #[serde(default)]
     pub own_leases: bool,
     /// Extension: the digest of the drone's backends, to resume without listing them. Needs `own_leases`.
@@ -105,7 +105,7 @@ pub struct ControllerHandshake {
     /// Extension: the cluster's id. The drone terminates backends that belong to another cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Extension: the default lease timeline, fixed when the cluster was formed.
+    /// Extension: the default lease durations, fixed when the cluster was formed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
     /// Extension: the longest ttl of any key, in milliseconds. Defaults to the expiry of `lease`.
@@ -159,7 +159,7 @@ pub enum MessageFromDrone {
     BackendEvent(BackendEvent),
     /// Extension: a backend's new state, together with earlier startup states that the drone held back.
     BackendReport(BackendReport),
-    /// The drone has persisted or executed the action. A Plane drone acknowledges on receipt.
+    /// The drone has persisted or executed the action. Plane's own drones acknowledge on receipt.
     AckAction {
         /// Id of the [`ActionMessage`].
         action_id: String,
@@ -170,8 +170,7 @@ pub enum MessageFromDrone {
     /// name will. Repeated until [`MessageToDrone::AckDraining`].
     Draining {},
     /// Extension: reports which backends have open connections, and how long the others have been idle.
-    /// Repeated until [`MessageToDrone::AckActivity`]. A session that is not resumed first reports all
-    /// backends.
+    /// Repeated until [`MessageToDrone::AckActivity`]. A fresh session first reports all backends.
     BackendActivity(BackendActivity),
     /// Extension: one page of the list of all backends recorded on the drone's disk.
     Backends(BackendsPage),
@@ -256,7 +255,7 @@ pub struct BackendReport {
     /// The preceding states, oldest first: at most [`EARLIER_STATES_MAX`], all before `ready`.
     #[serde(default)]
     pub earlier: Vec<BackendState>,
-    /// Milliseconds for which the oldest state was held back. If nonzero, the controller adds no delay.
+    /// Milliseconds for which the drone delayed the oldest state. If nonzero, the controller commits at once.
     #[serde(default)]
     pub held_ms: u64,
 }
@@ -285,8 +284,8 @@ impl From<BackendEvent> for BackendReport {
 /// session. Until then the drone gets no actions or new backends, but its renewals and reports are handled.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BackendsPage {
-    /// At most [`crate::limits::BACKENDS_PER_PAGE_MAX`] backends, and [`crate::limits::BACKENDS_LISTED_MAX`]
-    /// in all pages together.
+    /// This page's backends, at most [`crate::limits::BACKENDS_PER_PAGE_MAX`]. All pages together have at
+    /// most [`crate::limits::BACKENDS_LISTED_MAX`].
     pub backends: Vec<ListedBackend>,
     /// Whether this page ends the list.
     pub last: bool,
@@ -423,15 +422,14 @@ pub struct ClusterAddresses {
     pub machines: BTreeSet<IpAddr>,
     /// The addresses from which proxies may connect to backends.
     pub proxy_sources: BTreeSet<IpAddr>,
-    /// The proxies' visitor-facing addresses. Backends may connect to these even if they are private or
-    /// listed in `machines`.
+    /// The addresses where proxies serve visitors. Backends may reach these even if private or in `machines`.
     pub proxy_listeners: BTreeSet<SocketAddr>,
 }
 
 /// See [`MessageToDrone::RoutedPorts`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutedPorts {
-    /// The sorted ports of backends, on any drone, that are live or terminated less than a ttl ago.
+    /// The sorted ports at the drone's IP address whose backends are live or ended less than a ttl ago.
     pub ports: Vec<u16>,
     /// How long a proxy may keep routing to one of the ports after its backend is gone, in milliseconds.
     pub routed_ms: u64,
@@ -453,7 +451,7 @@ pub struct ActionMessage {
     pub action_id: String,
     /// The backend.
     pub backend_id: String,
-    /// The drone's number.
+    /// The drone's numeric id in the cluster.
     pub drone_id: i32,
     /// The action.
     pub action: Action,
@@ -478,7 +476,7 @@ pub enum Action {
         key: AcquiredKey,
         /// The connection token shared by all users of the backend, if it has one.
         static_token: Option<String>,
-        /// Extension: the incarnation whose clock the deadlines use. Any other incarnation refuses the spawn.
+        /// Extension: the run of the drone's process whose clock the deadlines use. Any other run refuses.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         incarnation: Option<String>,
     },

@@ -82,7 +82,7 @@ impl ApiErrorKind {
         }
     }
 
-    /// Maps this kind to the closed set of kinds that Plane's clients recognise.
+    /// Maps this kind to the closed set of kinds that clients written for Plane's API recognise.
     fn for_plane(self) -> Self {
         match self {
             Self::KeyHeld

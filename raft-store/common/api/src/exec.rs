@@ -172,7 +172,7 @@ pub struct ExecInputTaken {
     pub offset: u64,
     /// Whether the command has stopped accepting input.
     pub closed: bool,
-    /// The recommended size of the next `data`, in bytes. Present if input may use the bulk encoding.
+    /// The recommended size of the next `data`, in bytes. Present if it may be sent as raw bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bulk_bytes: Option<usize>,
 }
@@ -231,12 +231,12 @@ pub struct ExecQuery {
     /// Whether the drone may use the [`crate::bulk`] encoding for its response, and offer it for input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bulk: bool,
-    /// The caller, for the controller with the drone's session. It is not forwarded to the drone.
+    /// The caller's access token, for the controller that the drone is connected to. The drone never gets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<ExecCaller>,
 }
 
-/// The access token of a request about a command.
+/// Identifies the access token with which a caller made an exec request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ExecCaller {
     /// The digest under which the replicated state stores the token.

@@ -25,7 +25,7 @@ pub enum Executable {
     Docker(DockerExecutable),
 }
 
-/// `{command, env, cwd, user, resource_limits, mount}`.
+/// A backend that runs as a plain process on the drone's machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ProcessExecutable {
     /// Program and arguments; at least the program.
@@ -48,7 +48,8 @@ pub struct ProcessExecutable {
     /// Resource limits for all of the backend's processes combined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_limits: Option<ProcessLimits>,
-    /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` contains the path.
+    /// A directory to start in: a path under the drone's `--mount-base`, or `true` for one named after the
+    /// key. `HOLDFAST_MOUNT_DIR` contains the path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Mount>)]
     pub mount: Option<Value>,
@@ -68,7 +69,7 @@ pub struct ProcessLimits {
     pub processes_max: Option<u64>,
 }
 
-/// Plane's `DockerExecutorConfig`.
+/// A backend that runs as a container, in the format of Plane's `DockerExecutorConfig`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DockerExecutable {
     /// Image reference.
@@ -90,7 +91,7 @@ pub struct DockerExecutable {
     #[serde(default)]
     #[schema(value_type = Option<schemas::ContainerLimits>)]
     pub resource_limits: Value,
-    /// `true` or a path under the drone's mount base.
+    /// A directory to mount: a path under the drone's `--mount-base`, or `true` for one named after the key.
     #[serde(default)]
     #[schema(value_type = Option<schemas::Mount>)]
     pub mount: Option<Value>,

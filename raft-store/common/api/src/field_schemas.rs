@@ -80,7 +80,7 @@ fn formatted(format: KnownFormat) -> ObjectBuilder {
     of_type(Type::String).format(Some(SchemaFormat::KnownFormat(format)))
 }
 
-/// Marks a string as a secret. In a template, only administrators see the values of an object that has one.
+/// Marks a string schema as secret. Only administrators see the values of a template object that has one.
 fn secret(string: ObjectBuilder) -> ObjectBuilder {
     string.format(Some(SchemaFormat::KnownFormat(KnownFormat::Password)))
 }

@@ -17,8 +17,8 @@ pub const STORE_URL_BYTES_MAX: usize = 512;
 const CONFIG_FIELDS: [&str; 7] =
     ["save", "every_seconds", "on_loss", "exclude", "home", "max_bytes", "max_files"];
 
-/// Reads `files` of a request: `true`, `false`, `null` or an object. An unknown field is refused, since it may
-/// ask for a guarantee.
+/// Reads a request's `files`: a boolean, `null` or an object. An unknown field is refused, since ignoring it
+/// could drop a guarantee that the caller relies on.
 pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
     match Value::deserialize(from)? {
         Value::Null | Value::Bool(false) => Ok(None),
@@ -29,7 +29,7 @@ pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesCon
                 Err(D::Error::custom(format!("files has no field {name:?}, only {CONFIG_FIELDS:?}")))
             }
             None => {
-                // `FilesConfig` would give these the meaning that their absence has in stored data.
+                // Fill in the request defaults, since `FilesConfig` would apply those for old stored data.
                 fields.entry("save").or_insert(json!(SaveMode::default()));
                 fields.entry("home").or_insert(Value::Null);
                 FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom)
@@ -108,7 +108,7 @@ pub struct FilesInfo {
 }
 
 impl FilesInfo {
-    /// Returns the entry of [`Self::versions`] that covers `save`.
+    /// Returns the entry of [`Self::versions`] for the template version that `save` belongs to.
     pub fn version_of(&self, save: SaveId) -> Option<&FilesVersion> {
         self.versions
             .iter()
@@ -120,9 +120,9 @@ impl FilesInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct FilesVersion {
-    /// The first number in the id of the range's first save.
+    /// The store epoch of the range's first save, which is the first number in its id.
     pub epoch: u64,
-    /// The second number in the id of the range's first save.
+    /// The fencing token of the range's first save, which is the second number in its id.
     pub token: u64,
     /// The template version; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -188,8 +188,7 @@ pub struct FilesRequest {
     /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For `restore` and `import`: first terminate the key's backend and wait for its final save. Starts wait
-    /// meanwhile.
+    /// For `restore` and `import`: first terminate the key's backend, and delay starts until its final save.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
     /// For `save`, by an administrator: assigns the files to this template. With `""`, whichever template
@@ -255,16 +254,16 @@ impl CopyFiles {
 pub struct FilesImport {
     /// The cluster's id, which the store must record as its owner.
     pub cluster_id: String,
-    /// The epoch of the store.
+    /// The store's epoch, which counts the clusters that have owned it.
     pub epoch: u64,
     /// The fencing token of the lock, under which the save is written.
     pub token: u64,
-    /// The lock's lease timeline.
+    /// The lock's lease durations.
     pub lease: LeaseConfig,
     /// The last save that the cluster knows of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
-    /// Whether `head` is known to be the last save. If not, any newer save in the store is the parent.
+    /// Whether `head` is known to be the last save. If not, a newer one in the store is the import's parent.
     pub is_checked: bool,
 }
 
@@ -294,7 +293,7 @@ pub struct FilesCommit {
 pub struct FilesStoreInfo {
     /// The store's URL.
     pub url: String,
-    /// The epoch in which this cluster owns the store; absent if it is not the owner.
+    /// This cluster's number among the store's successive owners; absent if it is not the owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
     /// The number of connected drones that offer the store.
@@ -339,10 +338,10 @@ pub struct PinnedKey {
     pub version: u64,
     /// Whether `version` is later than the current one. Only an operator can move such a key.
     pub ahead: bool,
-    /// The version that the key failed to move to.
+    /// The template version that the key failed to move to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_version: Option<u64>,
-    /// Why the move failed, in human-readable form.
+    /// Why the key's move to another template version failed, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The first backend that failed with `failed_version`. Absent if none was started.

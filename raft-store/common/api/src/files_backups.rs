@@ -11,7 +11,7 @@ pub struct BackupReport {
     pub target: String,
     /// The event to report.
     pub event: BackupEvent,
-    /// With `succeeded`: how long the target keeps generations, in milliseconds. Absent if it keeps none.
+    /// With `succeeded`: how long the target keeps older backups, in milliseconds. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
     /// With `succeeded`: the run's age in milliseconds, if it did not just finish. A restore reports the last
@@ -35,7 +35,7 @@ impl BackupReport {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum BackupEvent {
-    /// A run has begun. The target becomes overdue if none succeeds.
+    /// A backup run has begun. The target becomes overdue if no run succeeds.
     Started,
     /// A run has backed everything up.
     Succeeded,
@@ -71,8 +71,7 @@ pub struct BackupStatus {
     /// The error of the last run, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// How long the target retains old generations, in milliseconds, as of the last successful run. Absent if
-    /// it keeps none.
+    /// How many milliseconds the target keeps older backups, as of the last success. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
 }

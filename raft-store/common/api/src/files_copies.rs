@@ -13,7 +13,7 @@ pub const MOVED_KEYS_MAX: usize = 64;
 pub struct FilesStatus {
     /// Whether the cluster owns the built-in store, and a voter has a `--files-dir`.
     pub in_use: bool,
-    /// The number of voters whose copy works and has every save.
+    /// The number of voting controllers whose copy of the built-in store works and has every save.
     pub copies: u64,
     /// The status of each controller's copy, sorted by member id.
     pub controllers: Vec<CopyStatus>,
@@ -41,7 +41,7 @@ pub struct CopyStatus {
     pub damaged_objects: u64,
     /// The number of keys whose last save cannot be completed, because no controller has all of it.
     pub lost_keys: u64,
-    /// The first few lost keys, as `NAMESPACE/NAME` or `NAME`.
+    /// The first few keys whose last save no controller has in full, as `NAMESPACE/NAME` or `NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<String>,
     /// Whether the copy is reading all its objects for `holdfast files verify`.
@@ -50,11 +50,10 @@ pub struct CopyStatus {
     /// The number of damaged objects repaired since the controller started.
     #[serde(default)]
     pub repaired_objects: u64,
-    /// Why the copy accepts no saves, in human-readable form. If the controller does not respond, all numbers
-    /// are 0.
+    /// Why this copy of the store accepts no saves. If its controller does not respond, all numbers are 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// A human-readable remark about a copy that works.
+    /// A human-readable remark about a controller's copy of the store that works nonetheless.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }
@@ -89,16 +88,15 @@ pub struct KeyHeads {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TakeOverPlan {
-    /// The number of keys that have a save or a record.
+    /// The number of keys that have a save in the store, or that the cluster records as having files.
     pub keys: u64,
-    /// Whether so few of the earlier cluster's copies remain that any key may have lost saves undetectably.
+    /// Whether so few of the previous cluster's copies of the store remain that saves may be lost unnoticed.
     pub too_few_copies: bool,
     /// The number of keys that are known to roll back to an earlier save.
     pub rollback_count: u64,
     /// The first 10,000 keys that roll back, sorted by namespace and name.
     pub rollbacks: Vec<KeyRollback>,
-    /// The controllers, drones and checkpoints that could not be read, with the causes, in human-readable
-    /// form.
+    /// The controllers, drones and checkpoints that could not be read, each with a human-readable cause.
     pub problems: Vec<String>,
 }
 
@@ -125,7 +123,7 @@ pub struct MoveFiles {
     pub from: String,
     /// The URL of the store to which the caller has copied their saves.
     pub to: String,
-    /// The epoch that the caller has claimed in `to` for this cluster. It must be later than that of `from`.
+    /// The ownership epoch that the caller has claimed in the store `to`. It must exceed that of `from`.
     pub epoch: u64,
     /// The keys to move, at most 64, each with its last save in `from`.
     pub keys: Vec<KeyHead>,

@@ -27,16 +27,16 @@ pub struct Numbered<T> {
 /// A drone's query to a controller, about the store named in the drone's `condition`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesQuery {
-    /// Reads a key's record linearizably.
+    /// Reads the cluster's record of a key's files, linearizably.
     Read {
         /// The key.
         key: KeyConfig,
     },
-    /// Changes a key's record through the log. The reply has the updated record.
+    /// Changes the record of a key's files through the Raft log. The reply has the updated record.
     Change {
         /// The key.
         key: KeyConfig,
-        /// The store's epoch in the reply on which the drone based this change.
+        /// The store's ownership epoch, from the reply on which the drone based this change.
         epoch: u64,
         /// The change.
         change: FilesChange,
@@ -44,16 +44,16 @@ pub enum FilesQuery {
     /// Writes a save to the built-in store and commits it. The controller must have announced `small_saves`.
     /// After [`Verdict::Wait`] the drone must upload the save itself and commit it with [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// Samples the keys that are open or damaged at this drone, but not held by the token that opened them.
+    /// Asks for some keys with unsaved or damaged files at this drone whose last writer no longer holds them.
     Unsaved {},
-    /// Samples the store's keys that are due for garbage collection.
+    /// Asks for some of the store's keys whose old saves are due for garbage collection.
     Collections {},
     /// Reports that the store names this cluster as its owner in `epoch`.
     Own {
-        /// The epoch.
+        /// The store's epoch, which counts the clusters that have owned it.
         epoch: u64,
     },
-    /// The drone has reopened the records of all its unsaved files from earlier epochs.
+    /// Reports that the drone has registered all its unsaved files from before the store's current epoch.
     Listed {
         /// The store's current epoch.
         epoch: u64,
@@ -65,14 +65,14 @@ pub enum FilesQuery {
 pub struct SmallSave {
     /// The key.
     pub key: KeyConfig,
-    /// The head that this save replaces.
+    /// The key's last committed save, which this one replaces.
     pub parent: Option<SaveId>,
     /// The save.
     pub save: Save,
     /// The save's manifest, at most [`SMALL_SAVE_BYTES_MAX`].
     #[serde(with = "base64")]
     pub manifest: Vec<u8>,
-    /// The ids of this session's [`FilesJob::Save`] jobs that had arrived before the capture began. If the
+    /// The ids of this session's [`FilesJob::Save`] jobs that arrived before the files were read. If the
     /// verdict is [`Verdict::Done`], they have succeeded, and the drone does not respond to them.
     pub jobs: Vec<u64>,
 }
@@ -84,13 +84,13 @@ pub struct FilesReply {
     pub verdict: Verdict,
     /// The cluster's id.
     pub cluster_id: String,
-    /// The last epoch of the store that the log knows of; 0 if there is none.
+    /// The store's last ownership epoch that the Raft log knows of; 0 if there is none.
     pub epoch: u64,
-    /// Whether this cluster owns the store in that epoch. If not, nothing may be decided from the records.
+    /// Whether this cluster owns the store in `epoch`. If not, the drone must not act on `keys`.
     pub is_owner: bool,
     /// Whether the controllers are waiting for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
-    /// Whether all drones have sent [`FilesQuery::Listed`]. Until then a key's home may still add a save.
+    /// Whether all drones have sent [`FilesQuery::Listed`]. Until then a key's last drone may add a save.
     pub is_settled: bool,
     /// The cluster's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,
@@ -112,7 +112,7 @@ pub struct KeyFiles {
 /// A job that a controller delegates to a drone, since only drones have the store's credentials.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesJob {
-    /// Reconciles the key's working copy with its record, by saving or removing it. Makes one attempt.
+    /// Makes one attempt to save or remove the drone's copy of the key's files, as their record requires.
     Look {
         /// The key.
         key: KeyConfig,
@@ -137,22 +137,22 @@ pub enum FilesJob {
         key: KeyConfig,
         /// The token of the lock that the controller holds.
         token: u64,
-        /// The save to restore; defaults to the head.
+        /// The save to restore; defaults to the last one.
         save: Option<SaveId>,
     },
-    /// Writes and commits a tombstone, and returns it.
+    /// Commits a save that marks the key's files as deleted, and returns it.
     Delete {
         /// The key.
         key: KeyConfig,
         /// The token of the lock that the controller holds.
         token: u64,
     },
-    /// Claims the store in a new epoch, first in the store and then in the log, unless it is already owned.
+    /// Makes this cluster the store's owner, unless it is: records a new epoch in the store, then in the log.
     TakeOver {},
-    /// Forks another key's save. Returns the new save for the controller to commit, or nothing if the store
-    /// already has files of the key. Only drones that read format 2 support this job.
+    /// Copies another key's save to `key`. Returns the new save for the controller to commit, or nothing if
+    /// the store already has files of `key`. Only drones that read save format 2 support this job.
     Fork {
-        /// The key that gets the fork.
+        /// The key that gets the copy.
         key: KeyConfig,
         /// The token of the lock that the controller holds on `key`.
         token: u64,
@@ -161,7 +161,7 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
-    /// Before a take-over of the built-in store, uploads closed working copies newer than its saves.
+    /// Before the built-in store is taken over, uploads the drone's local copies of saves that it has lost.
     Rescue {},
 }
 

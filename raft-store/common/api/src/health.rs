@@ -34,7 +34,7 @@ impl Health {
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 #[allow(missing_docs, reason = "a finding's message describes it")]
 pub enum FindingKind {
-    // Problems.
+    // These kinds are problems, which make the cluster unhealthy.
     NoLeader,
     StatesDiffer,
     MemberProblem,
@@ -53,7 +53,7 @@ pub enum FindingKind {
     CrashLoop,
     SeparateMountBases,
     DroppedMount,
-    // Notes.
+    // These kinds are notes, which only inform.
     ControllersOnly,
     DroneDemoted,
     DroneShortOfMemory,
@@ -65,43 +65,43 @@ pub enum FindingKind {
     SeparateFilesStores,
     TwoVoters,
     VersionOnTrial,
-    // Findings about the built-in store. The last is a note, and the others are problems.
+    // Findings about the built-in store. The last only informs, and the others make the cluster unhealthy.
     FilesSavesLost,
     FilesCopyFailing,
     FilesCopyBehind,
     FilesCopies,
-    // Problems.
+    // These kinds make the cluster unhealthy.
     DroneShortOfDisk,
     MachineProblem,
-    // Notes.
+    // These kinds only inform.
     AlarmsOverdue,
     FilesHomeGone,
-    // Findings about backups. The last is a note, and the others are problems.
+    // Findings about backups. The last only informs, and the others make the cluster unhealthy.
     BackupFailed,
     BackupOverdue,
     BackupAge,
-    // Findings about requests that proxies fail to deliver. The last is a note.
+    // Findings about requests that proxies fail to deliver. The last only informs.
     VisitsFailing,
     DroneUnreachable,
     KeyVisitsFailing,
-    // Findings about the certificates that proxies serve. The last two are notes.
+    // Findings about the certificates that proxies serve. The last two only inform.
     CertificateFailing,
     ProxiesDiffer,
     ProxyProblem,
     CertificateWarning,
     Certificates,
-    // Problems after a restore.
+    // These kinds arise after a restore, and make the cluster unhealthy.
     Superseded,
     OtherCluster,
-    // Notes.
+    // These kinds only inform.
     KeysPinned,
     KeysOutdated,
     WrongDns,
     TrialFailed,
     VersionFailing,
-    // A problem.
+    // This kind makes the cluster unhealthy.
     ControllerClockWrong,
-    // Findings about the controllers' disk writes. Only the first is a problem.
+    // Findings about the controllers' disk writes. Only the first makes the cluster unhealthy.
     WritesFailing,
     WritesPaused,
     MemberDisk,
@@ -114,7 +114,7 @@ impl fmt::Display for FindingKind {
     }
 }
 
-/// A problem or a note.
+/// One result of the health check: a problem or an informational note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Finding {

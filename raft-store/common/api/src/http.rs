@@ -28,8 +28,7 @@ pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, 
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
 /// Response header sent with [`LEADER_HEADER`]: a number that grows when a member joins, leaves or moves.
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
-/// Header with a cluster's id. A response names the controller's cluster. A request that names another one is refused
-/// with status 421.
+/// Header with a cluster's id. A response names its cluster, and a request that names another gets 421.
 pub const CLUSTER_HEADER: &str = "x-holdfast-cluster";
 /// Header of a 421 response: the comma-separated ids of the clusters that this one was restored from.
 pub const RESTORED_FROM_HEADER: &str = "x-holdfast-restored-from";
@@ -111,7 +110,7 @@ pub struct DroneState {
     pub node: NodeState,
 }
 
-/// Plane's description of a node.
+/// A drone or a proxy, in the format of Plane's API.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct NodeState {
     /// `{"Drone": "dr-a"}` or `{"Proxy": "px-a"}`.
@@ -126,7 +125,7 @@ pub struct NodeState {
     pub controller_heartbeat_age: i64,
 }
 
-/// Plane's tagged node name.
+/// The name of a drone or a proxy, tagged with its kind as in Plane's API.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub enum NodeName {
     /// A drone.
@@ -169,11 +168,11 @@ impl DrainRequest {
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`. The body may be absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostRequest {
-    /// The incarnation that is dead, as `/ctrl/drones` shows it; the current one if absent. A request that specifies it is safe
-    /// to retry: it never affects a drone started since then.
+    /// The dead run of the drone's process, as `/ctrl/drones` shows it; the current one if absent. A request
+    /// that specifies it is safe to retry: it never affects a drone started since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Let drones that report no incarnation (Plane's drones) use the name again.
+    /// Lets Plane's drones, which report no `incarnation`, use the lost drone's name again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
@@ -289,7 +288,7 @@ pub struct KeyStatus {
     /// Why the key is not running, in human-readable form. Absent if a ready backend or a program holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// For a kept key, the template that it is started from.
+    /// For a key that is kept running, the template that it is started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
     /// The key's alarm, whether pending or due.
@@ -355,8 +354,7 @@ pub struct BackendInfo {
     pub template_version: Option<u64>,
 }
 
-/// A backend's resource usage, as Plane's drones report it. Memory is in bytes; CPU time is in nanoseconds since the previous
-/// message.
+/// A backend's resource usage. Memory is in bytes, and CPU time in nanoseconds since the previous report.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct BackendMetrics {
@@ -399,9 +397,9 @@ pub struct DroneInfo {
     pub id: i32,
     /// Name, unique in its cluster.
     pub name: String,
-    /// Cluster.
+    /// The cluster that the drone serves.
     pub cluster: String,
-    /// Pool.
+    /// The drone's pool, by which connect requests select drones.
     pub pool: String,
     /// Identifies one run of the drone's process, or one session of a Plane drone.
     #[serde(default)]
@@ -424,7 +422,7 @@ pub struct DroneInfo {
     /// The labels and capacity that the drone announced.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Milliseconds of cluster time since the last heartbeat; absent until this incarnation sends one.
+    /// Milliseconds of cluster time since the last heartbeat; absent until this run of the drone sends one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_age_ms: Option<u64>,
     /// How much faster the drone's clock runs than its controller's, in parts per million; absent until

@@ -161,7 +161,7 @@ pub struct KnownKey {
     /// The id of the backend, or the name of the program, that holds the key. Absent while the key is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
-    /// For a kept key, the template that it is started from.
+    /// For a key that is kept running, the template that it is started from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
     /// Whether starts of the key are suspended.

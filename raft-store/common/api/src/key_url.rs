@@ -9,7 +9,7 @@ use std::fmt;
 pub const PARAMETER: &str = "holdfast-token";
 /// Longest token, in bytes. Browsers drop a cookie whose name and value exceed 4096.
 pub const TOKEN_BYTES_MAX: usize = 4000;
-/// Length of a label: 128 bits in base32.
+/// Length of the DNS label that identifies a key in its URL: 128 bits in base32.
 pub const LABEL_BYTES: usize = 26;
 
 /// Returns a key's label, which is also its backends' `HOLDFAST_KEY_ID`: 128 bits of the SHA-256 of namespace
@@ -35,7 +35,7 @@ pub fn host_name(authority: &str) -> String {
     with_port.map_or(authority, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Checks `HOST[:PORT]`, where the host is a DNS name with room for a label.
+/// Checks `HOST[:PORT]`, where the host is a DNS name short enough to be prefixed with a key's label.
 pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldError> {
     let host = host_name(value);
     let is_name = host.split('.').all(|label| check_subdomain(field, label).is_ok())

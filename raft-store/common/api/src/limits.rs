@@ -28,9 +28,9 @@ pub const WAIT_SLICE_MS: u64 = 20_000;
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Maximum number of keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
-/// Maximum number of locks in one round. They are hashed into pages with 4,096 slots, and no page may fill.
+/// Maximum locks in one renewal request. The cluster hashes them into 4,096-slot pages, and none may fill.
 pub const ROUND_LOCKS_MAX: usize = 3000;
-/// Longest id of a round of locks, in bytes.
+/// Longest id of a set of locks that are renewed together, in bytes.
 pub const ROUND_ID_BYTES_MAX: usize = 128;
 /// Maximum number of backends in one `BackendActivity` message.
 pub const ACTIVITIES_MAX: usize = 1024;

@@ -10,8 +10,8 @@ use holdfast_types::{FieldError, KeyConfig, names::check_text};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// POST `/ctrl/key/acquire`. A held key cannot be acquired, not even by the program that holds it. Only a retry with the same
-/// claim or `Idempotency-Key` gets the same token again.
+/// POST `/ctrl/key/acquire`. A held key cannot be acquired, not even by the program that holds it. Only a
+/// retry with the same `x-holdfast-claim` or `Idempotency-Key` gets the same token again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AcquireLock {
@@ -29,8 +29,8 @@ pub struct AcquireLock {
     /// The program's self-reported name, for display only.
     #[schema(value_type = schemas::Holder)]
     pub holder: String,
-    /// How long the key is held after each renewal, in milliseconds of cluster time. By default the cluster's expiry, and at
-    /// most its ceiling.
+    /// How long the key is held after each renewal, in milliseconds of cluster time. By default the cluster's
+    /// lease expiry, and at most the cluster's maximum ttl.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// How long to wait for a held key, in milliseconds; by default no wait. The client libraries honour any duration by sending
@@ -73,13 +73,13 @@ pub struct HeldLock {
     pub token: u64,
 }
 
-/// The HTTP status for renewing a stopped lock. The code is `RenewalPrevented`, which older clients know.
+/// The HTTP status for renewing a lock whose holder was told to stop. Old clients see `RenewalPrevented`.
 pub const STOPPED_STATUS: u16 = 410;
 
 /// The response to POST `/ctrl/key/release` and `/ctrl/key/withdraw`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReleaseResult {
-    /// Whether the token or claim held the key until now.
+    /// Whether the key was held by this token, or by the withdrawn acquisition, until now.
     pub updated: bool,
 }
 
@@ -188,12 +188,12 @@ pub struct RenewLocks {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// All keys of the round to renew, at most 3,000. An omitted key keeps its current expiry.
+    /// All keys to renew under this `round` id, at most 3,000. An omitted key keeps its current expiry.
     #[schema(max_items = 3000)]
     pub keys: Vec<NamedLock>,
 }
 
-/// A key in a round.
+/// One key of a request that renews many.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NamedLock {
     /// Name of the key.
@@ -203,14 +203,14 @@ pub struct NamedLock {
     pub token: u64,
 }
 
-/// The outcome for each key of a round, by its token. No two keys of a cluster have the same token.
+/// The outcome for each key of a multi-key renewal, by its token. No two keys have the same token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewedLocks {
     /// The renewed keys, grouped by ttl. No other key was renewed.
     pub renewed: Vec<SharedLease>,
     /// The tokens whose renewal is prevented. Their old deadlines still apply.
     pub prevented: Vec<u64>,
-    /// The tokens in `prevented` that were stopped: end the work gracefully, then release the keys.
+    /// The tokens in `prevented` whose holder must stop: end the work gracefully, then release the keys.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stopped: Vec<u64>,
     /// The tokens that do not hold their keys: stop the work immediately.

@@ -21,9 +21,9 @@ pub const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
 pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 * 1000;
 /// How many controllers one join token can admit.
 pub const JOIN_TOKEN_CONTROLLERS: RangeInclusive<u32> = 1..=8;
-/// Length of a seed and of a probe's greeting: 32 bytes in hexadecimal.
+/// Length of [`JoinRequest::seed`] and of [`JoinCheck::greeting`]: 32 bytes in hexadecimal.
 pub const SEED_LENGTH: usize = 64;
-/// Maximum number of ports that one check probes.
+/// Maximum number of a joining machine's ports that one [`JoinCheck`] probes.
 pub const PROBED_PORTS_MAX: usize = 4;
 /// The schema version of [`SharedSettings`], raised with each new field. An older program drops such a field,
 /// so a machine fetches the settings again after an upgrade.
@@ -163,7 +163,7 @@ pub struct MachineReport {
     pub proxy_address: Option<String>,
 }
 
-/// The response to a report.
+/// The response to POST `/machine/report`.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ReportReceipt {
     /// The version of the shared settings that this controller has.
@@ -273,7 +273,7 @@ impl JoinCheck {
 /// The response to POST `/machine/check` if the machine would be admitted.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinChecked {
-    /// The ports from which the greeting did not arrive.
+    /// The probed ports on which the controller did not receive the joining machine's `greeting`.
     pub unreachable_ports: Vec<u16>,
 }
 
@@ -285,8 +285,7 @@ pub struct SharedSettings {
     pub version: SettingsVersion,
     /// The domain under which new URLs are issued.
     pub domain: String,
-    /// Every domain that the cluster has had or is about to get, oldest first. Empty while it has only had
-    /// one.
+    /// Every domain that the cluster has had or is about to get, oldest first. Empty if there is only one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub all_domains: Vec<String>,
     /// How long a machine's certificates are valid, in milliseconds.

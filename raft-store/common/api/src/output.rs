@@ -1,4 +1,4 @@
-//! Text that controllers read from drones: archived output, and a backend's last probe and slow files.
+//! Text that controllers read from drones: archived output, last probes, and the files that slow saves down.
 
 use holdfast_types::KeyConfig;
 pub use holdfast_types::run_options::Provenance;
@@ -15,11 +15,11 @@ pub const KEY_OUTPUTS_MAX: usize = 1024;
 /// A source that [`crate::drone::ReadLogs`] can read instead of a backend's output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TextSource {
-    /// The index of the archive, with one [`ArchivedBackend`] in JSON per line.
+    /// The index of the drone's archive of backend output, with one [`ArchivedBackend`] in JSON per line.
     ArchiveIndex(ArchiveScope),
     /// The archived output of one backend.
     Archived {
-        /// The scope that must include the backend.
+        /// The part of the archive that the caller may read. It must include the backend.
         scope: ArchiveScope,
         /// The backend's fencing token.
         token: u64,
@@ -70,7 +70,7 @@ pub struct ArchivedBackend {
 pub struct KeyOutputs {
     /// The key's last 1,024 backends, oldest first.
     pub outputs: Vec<KeyOutput>,
-    /// How many drones could not be searched: they are down, busy, or Plane's.
+    /// How many drones could not be searched: they are down, busy, or run Plane's drone program.
     pub unsearched_drones: usize,
 }
 
@@ -87,7 +87,7 @@ pub struct KeyOutput {
     /// Milliseconds since the backend terminated. Absent while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ago_ms: Option<u64>,
-    /// The `archive` for GET `/ctrl/key/output`. If absent, read `/ctrl/b/{backend}/logs` instead.
+    /// The id of the archiving drone, for GET `/ctrl/key/output`. If absent, read `/ctrl/b/{backend}/logs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<i32>,
 }

@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Maximum number of route lookups that one proxy may have outstanding at a controller.
 pub const ROUTES_AWAITED_MAX: usize = 20_000;
-/// Maximum number of holders in one [`MessageFromProxy::InUse`].
+/// Maximum number of [`TokenHolder`]s in one [`MessageFromProxy::InUse`].
 pub const HOLDERS_MAX: usize = 256;
 /// The longest [`SaveRequest::timeout_ms`] that a controller honours.
 pub const SAVE_TIMEOUT_MS_MAX: u64 = 300_000;
@@ -166,8 +166,7 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
-    /// Extension: why a [`crate::key_url::Question`] is still pending. Sent when the reason changes and when
-    /// the question is repeated.
+    /// Extension: why a [`crate::key_url::Question`] is pending. Resent on a change or a repeated question.
     KeyWaits {
         /// The text of the pending [`crate::key_url::Question`].
         token: String,
@@ -227,8 +226,7 @@ pub struct RouteInfo {
     /// Extension: the ttl of the backend's key, in milliseconds. Defaults to the expiry in the handshake.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Extension: whether to refuse a route without a subdomain on the cluster's subdomains, which may belong
-    /// to other tenants.
+    /// Extension: whether a route without `subdomain` is refused on subdomains, which other tenants may own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
     /// Extension: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
@@ -267,7 +265,7 @@ pub enum NoRoute {
     Ended,
     /// The token belongs to another key's URL.
     WrongHost,
-    /// The key is held with another tag, or is held or kept for something other than the URL's template.
+    /// The key is held with another tag, or is held or kept running, but not with the URL's template.
     Held,
     /// The key is free, and an operator has suspended its starts.
     Suspended,

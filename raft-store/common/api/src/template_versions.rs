@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-/// Shortest time for which a backend must stay ready to prove its version, in milliseconds.
+/// Shortest time for which a backend must stay ready to pass a template version's trial, in milliseconds.
 pub const WATCH_MS_MIN: u64 = 10_000;
 /// Time for a drone to report a failed liveness check, in milliseconds.
 const REPORT_MS: u64 = 2_000;
@@ -54,7 +54,7 @@ pub struct TemplateHistory {
     pub current: u64,
     /// The last ten versions and any that keys with files still use, newest first. Includes the current one.
     pub versions: Vec<TemplateVersionInfo>,
-    /// The trial in progress, if any.
+    /// The trial of a new version that is in progress, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trial: Option<TrialInfo>,
     /// The first 1,000 keys that stay on a version other than the current one.
@@ -105,7 +105,7 @@ pub struct TemplateVersionInfo {
     /// When the version was stored, in milliseconds of cluster time. Absent if it predates the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored_at_ms: Option<u64>,
-    /// Whether the version was released without a trial, and no backend has run it successfully yet.
+    /// Whether the version became current without a trial, and no backend has run it successfully yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unproven: bool,
     /// Why the version failed, or why its first start failed while none has succeeded. Absent if the token is
@@ -146,7 +146,7 @@ pub struct TrialInfo {
     /// The backend that is running the trial. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// The version is released once a backend has been ready for this many milliseconds.
+    /// The version on trial becomes the current one once a backend has been ready for this many milliseconds.
     pub watch_ms: u64,
 }
 

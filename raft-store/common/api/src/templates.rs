@@ -34,8 +34,8 @@ pub struct TemplateConfig {
     /// URLs. None may be under a key domain or a cluster's name.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
-    /// Restricts the template to these namespaces, and lets their tenants start it. By default it is
-    /// available in all namespaces, but a tenant may start it only if the tenant's token names it.
+    /// Restricts the template to these namespaces, and lets tokens that are restricted to them start it. By
+    /// default it is available in all namespaces, but such a token may start it only if the token names it.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
     /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
@@ -135,7 +135,7 @@ pub struct TemplateInfo {
     pub name: String,
     /// The log index of the template's last write.
     pub version: u64,
-    /// The number of kept keys that use the template. Absent if the token is restricted to one namespace.
+    /// The number of keys kept running with the template. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
     /// The stored configuration, with `cluster`, any `key_domain`, and `probe_as_visitor`, `files.save` and `files.home`
@@ -291,7 +291,7 @@ pub struct KeptKeyInfo {
     /// The most recently terminated backend. Its status and output show why it terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backend: Option<String>,
-    /// Remaining backoff of a free key, in milliseconds.
+    /// For a free key, the milliseconds of backoff that remain before its next start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in_ms: Option<u64>,
     /// Why the key is not running, in human-readable form. Absent if a ready backend or a program holds it.
@@ -300,12 +300,12 @@ pub struct KeptKeyInfo {
     /// Number of consecutive most recent backends that exited or failed soon after their start.
     #[serde(default)]
     pub crashes: u32,
-    /// Whether the key is kept only because its alarm is due.
+    /// Whether the key is kept running only because its alarm is due.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub by_alarm: bool,
 }
 
-/// The backend that holds a kept key.
+/// The backend that holds a key which is kept running.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeptBackend {
     /// The backend's id.

@@ -11,8 +11,7 @@ use std::fmt;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
-/// A position in the history of keys, written `INDEX.SUB`: a log index, and the number of an event within that entry. One entry
-/// can free many keys.
+/// A position in the history of keys, written `INDEX.SUB`: a log index, and an event's number in that entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct KeyPosition {

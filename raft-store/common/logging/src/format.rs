@@ -1,5 +1,3 @@
-//! The log formats: human-readable text, or JSON.
-
 use crate::text::{clean, clean_json, clean_log};
 use serde_json::json;
 use std::borrow::Cow;

@@ -5,8 +5,7 @@
 //! ```
 //!
 //! Logging only appends to the buffer, so a full disk, closed pipe or slow reader blocks only the writer
-//! thread (invariant 9). Lines that do not fit are dropped, and their number is logged. At exit, [`flush`]
-//! waits up to a second for the writer.
+//! thread. Lines that do not fit are dropped and counted in the log. At exit, [`flush`] waits up to a second.
 //!
 //! The first line after [`allow_thread`] starts the writer thread. A process that forks without `exec` must call
 //! [`allow_thread`] only after its last fork; until then its lines wait in the buffer.
@@ -49,8 +48,7 @@ const STACK_BYTES: usize = 128 * 1024;
 #[derive(Debug)]
 struct Buffer {
     bytes: Vec<u8>,
-    /// Lines dropped since the writer last drained the buffer. While nonzero, later lines are dropped too, to
-    /// keep the order.
+    /// Lines dropped since the last drain. While nonzero, later lines are dropped too, to keep the order.
     dropped_lines: u64,
     /// Whether the writer is writing lines that it has removed from the buffer.
     is_writing: bool,
@@ -100,8 +98,7 @@ impl Buffer {
 
 /// The writer thread's loop, which drains the buffer to standard error until the process ends.
 fn write_all() {
-    // SAFETY: descriptor 2 is standard error, and `ManuallyDrop` keeps it open. `io::stderr` would hold a lock that other
-    // threads may need.
+    // SAFETY: `ManuallyDrop` keeps descriptor 2 open. `io::stderr` would take a lock that other threads need.
     let mut stderr = ManuallyDrop::new(unsafe { File::from_raw_fd(libc::STDERR_FILENO) });
     // Lines that were dropped or could not be written, and are not reported yet.
     let mut lost_lines = 0;

@@ -36,7 +36,7 @@ pub fn abridged(text: &str, bytes_max: usize) -> Cow<'_, str> {
     ))
 }
 
-/// Escapes only the hidden characters in log lines, since colours and newlines are control characters.
+/// Escapes invisible characters in log lines, but keeps control characters for colours and newlines.
 pub(crate) fn clean_log(lines: &str) -> Cow<'_, str> {
     escape(lines, is_hidden, |out, c| out.extend(c.escape_default()))
 }

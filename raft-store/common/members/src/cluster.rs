@@ -42,7 +42,7 @@ impl Hash for ClusterRef {
     }
 }
 
-/// The result at each URL since the client's own cluster last responded.
+/// What has responded at each controller URL since the client's own cluster last did.
 #[derive(Debug, Default)]
 pub(crate) struct Absence {
     /// For each URL, the id of the other cluster that responded, or `None` if nothing responded.

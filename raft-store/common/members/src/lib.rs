@@ -36,7 +36,7 @@ pub struct Members {
 /// The fields that this crate needs from the response at [`LISTING_PATH`].
 #[derive(Debug, Deserialize)]
 pub struct MemberListing {
-    /// The member that has responded.
+    /// The member id of the controller that sent the listing.
     pub answered_by: Option<u64>,
     members: Vec<ListedMember>,
 }
@@ -112,7 +112,7 @@ impl Members {
         if response.headers().contains_key(TLS_ONLY_HEADER) { list.upgrade(url) } else { None }
     }
 
-    /// Polls `url` in the background for membership changes, unless a recent response had the version.
+    /// Polls `url` in the background for membership changes, unless a recent response would have shown them.
     pub fn keep_fresh(&self, http: &Client, url: &str) {
         if self.list().wants_news(self.now_ms()) {
             tokio::spawn(self.clone().poll(http.clone(), url.to_owned()));
@@ -135,7 +135,7 @@ impl Members {
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.list().members_refused(self.now_ms());
         }
-        // Use this response's own version, since a load balancer may have chosen a member that lags.
+        // Use this response's membership version, since a load balancer may have chosen a lagging member.
         let version = version_in(&response).unwrap_or(0);
         let listed = MemberListing::read(response).await?.members;
         let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();

@@ -22,7 +22,7 @@ const AVOID_MS: u64 = 5_000;
 /// The factor by which the cooldown grows with each repeated failure.
 const AVOID_GROWTH: u64 = 4;
 const AVOID_MS_MAX: u64 = 600_000;
-/// A failure is forgotten this long after its cooldown. By then a session there has renewed its keys.
+/// A controller's failure is forgotten this long after its cooldown: time for a session there to renew keys.
 const PROBATION_MS: u64 = 60_000;
 /// How long a controller counts as healthy after a response in which it names a leader.
 pub const HEALTHY_MS: u64 = 500;
@@ -69,7 +69,6 @@ impl MemberList {
         Self { configured, credentials: Credentials::new(urls), ..Self::default() }
     }
 
-    /// Returns the configured URLs, without duplicates.
     pub fn configured(&self) -> &[String] {
         &self.configured
     }
@@ -91,7 +90,7 @@ impl MemberList {
         &self.cluster
     }
 
-    /// Whether the cluster's id is unknown, or another cluster has responded since it last did.
+    /// Whether the client's cluster id is unknown, or another cluster has responded since its own last did.
     pub fn is_unsure_of_cluster(&self) -> bool {
         self.cluster.id().is_none() || self.absence.has_found_other()
     }
@@ -118,8 +117,8 @@ impl MemberList {
         self.absence.found_nothing(url);
     }
 
-    /// Records that another cluster, `id`, responded at `url`. Switches to it only if it was restored from
-    /// this one, because only then does it wait out this cluster's leases and continue its tokens.
+    /// Records that another cluster, `id`, responded at `url`. Switches to it only if it is a restore of the
+    /// current one, since only a restore waits out the old leases and continues the fencing tokens.
     pub fn found_other(&mut self, url: &str, id: &str, restored_from: &[&str], now_ms: u64) {
         self.failed(url, now_ms);
         self.absence.found_other(url, id, now_ms);
@@ -244,7 +243,7 @@ impl MemberList {
     pub fn failed(&mut self, url: &str, now_ms: u64) {
         self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
         let period_ms = match self.avoided.get(url) {
-            // Do not grow the cooldown for a failure within it, when the controller was a last resort.
+            // Do not grow the cooldown for a failure during it: the controller was only a last resort.
             Some(last) if now_ms < last.end => last.end - last.start,
             Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
             None => AVOID_MS,

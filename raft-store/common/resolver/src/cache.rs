@@ -27,10 +27,10 @@ pub fn cached(name: &str) -> Vec<SocketAddr> {
 
 type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
-/// The cache entry of one name. Its watchers are notified when a lookup ends.
+/// The DNS cache entry of one name. Its watchers are notified when a lookup ends.
 #[derive(Debug)]
 pub(crate) struct Entry {
-    /// The last good result.
+    /// The addresses from the last successful lookup.
     pub(crate) addresses: Vec<SocketAddr>,
     /// Why the latest finished lookup failed.
     pub(crate) error: Option<String>,

@@ -39,8 +39,7 @@ fn alternating(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     ranked.into_iter().map(|(_, address)| address).collect()
 }
 
-/// Starts each attempt 250 ms after the previous one, or as soon as one fails. Returns the first success, or all errors in the
-/// order of the attempts.
+/// Starts attempts 250 ms apart, or as soon as one fails. Returns the first success, or all errors in order.
 pub async fn race<T, E>(attempts: Vec<impl Future<Output = Result<T, E>>>) -> Result<T, Vec<E>> {
     let (mut waiting, mut running, mut errors) = (attempts.into_iter(), FuturesUnordered::new(), Vec::new());
     loop {

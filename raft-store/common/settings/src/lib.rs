@@ -44,8 +44,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 const QUOTE_BYTES_MAX: usize = 1024;
 
 /// Reads a program's settings from `args` (including the program name), the environment, and the file named
-/// by `--config` or `config_variable`. Returns an error for a misspelt variable and, as clap does, for
-/// `--help` and `--version`.
+/// by `--config` or `config_variable`. A misspelt variable, `--help` and `--version` return an error.
 pub fn read<P: CommandFactory + FromArgMatches>(
     config_variable: &str,
     args: impl IntoIterator<Item = impl Into<OsString>>,

@@ -1,7 +1,6 @@
 //! Detects environment variables whose names are misspelt settings.
 //!
-//! A near miss stops the program, so matching is strict. A test checks that no variable of another Holdfast
-//! program is a near miss.
+//! Such a name stops the program, so matching is strict. A test checks other Holdfast programs' variables.
 
 use super::{PREFIX, variable};
 use clap::parser::ValueSource;
@@ -18,7 +17,7 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject a guessed `HOLDFAST_CONFIG`, since ignoring it could target another cluster.
+        // Reject `HOLDFAST_CONFIG` if this program does not read it, or it could target the wrong cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))

@@ -19,7 +19,7 @@ pub fn checked(
     move |text| check(flag, text).map(|()| text.to_owned())
 }
 
-/// Parses a lease. Warns if `renew` is omitted: for compatibility it is then 30 s, which is not the default.
+/// Parses `--lease`. Warns if `renew` is omitted: it is then 30 s for compatibility, unlike without the flag.
 pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     let lease: LeaseConfig = text.parse()?;
     if !text.contains("renew") {

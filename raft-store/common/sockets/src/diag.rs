@@ -29,7 +29,7 @@ const CONNECTED_STATES: [u8; 3] = [1, 4, 5];
 pub struct SocketDiag(Socket);
 
 impl SocketDiag {
-    /// Uses the drone's namespace, or that of `pid`, which takes `CAP_SYS_ADMIN` and `CAP_SYS_PTRACE`.
+    /// Uses this process's network namespace, or that of `pid` given `CAP_SYS_ADMIN` and `CAP_SYS_PTRACE`.
     pub fn open(pid: Option<i32>) -> io::Result<Self> {
         let open = || {
             let socket =

@@ -13,10 +13,9 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 /// How far certificates are backdated, for machines whose clocks are behind.
 const VALID_BEFORE: Duration = Duration::from_secs(24 * 60 * 60);
-/// The default purpose in a CA's name.
+/// The `purpose` word in the name of a CA that is only for trying Holdfast out.
 const TRIAL: &str = "trial";
 
-/// A certificate and its key.
 #[derive(Clone)]
 pub struct Issued {
     /// The certificate, in PEM.

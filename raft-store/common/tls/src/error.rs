@@ -8,7 +8,6 @@ use tokio_rustls::rustls::{self, AlertDescription, CertificateError, Error, Inco
 const REISSUE: &str = "create one with `holdfast certs`, or with `openssl req -x509 -addext basicConstraints=CA:FALSE \
                        -addext subjectAltName=DNS:HOST,IP:ADDRESS` and give that file as the CA too";
 
-/// Why certificates can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file can't be read, or lacks the expected PEM section.

@@ -30,7 +30,6 @@ use tokio_rustls::rustls::{
 pub struct PeerFiles {
     /// The member's certificate, followed by intermediate CAs. It is presented both as client and as server.
     pub certificate: PathBuf,
-    /// The certificate's private key.
     pub key: PathBuf,
     /// The CAs that are trusted to issue controllers' certificates.
     pub ca: PathBuf,
@@ -45,7 +44,7 @@ pub struct PeerTls {
 
 struct Sides {
     server: ServerConfigs,
-    /// A template whose verifier accepts no name. Each connection clones it and sets its own verifier.
+    /// A base configuration that accepts no name. Each connection clones it and sets its own verifier.
     client: ClientConfig,
     roots: Arc<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,

@@ -97,7 +97,7 @@ fn version(path: &PathBuf) -> Option<Version> {
 
 /// Builds a `T` by reading the files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
-/// Decides whether the second value may replace the first.
+/// Decides whether a reloaded value (the second argument) may replace the current one (the first).
 type Vet<T> = Box<dyn Fn(&T, &T) -> Result<(), TlsError> + Send + Sync>;
 
 /// A value that is built from files, and rebuilt when they change.
@@ -123,7 +123,7 @@ struct Attempt {
 
 impl<T> Reloading<T> {
     pub(crate) fn new(files: Vec<PathBuf>, make: Make<T>) -> Result<Self, TlsError> {
-        // Record the versions before reading, so that a concurrent change is detected later.
+        // Record the files' metadata before reading, so that a concurrent change is detected later.
         let last = Mutex::new(Attempt { versions: files.iter().map(version).collect(), error: None });
         let current = RwLock::new(Arc::new(make()?));
         let expiry = RwLock::new(files.first().and_then(|file| expiry(file)));

@@ -20,7 +20,6 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 pub struct ServerFiles {
     /// The server's certificate, followed by those of intermediate CAs.
     pub certificate: PathBuf,
-    /// The certificate's private key.
     pub key: PathBuf,
     /// The CAs that are trusted to issue client certificates. If `None`, clients need no certificate.
     pub client_ca: Option<PathBuf>,

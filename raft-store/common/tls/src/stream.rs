@@ -14,7 +14,6 @@ pub enum Stream<T> {
 }
 
 impl<T> Stream<T> {
-    /// Returns the underlying socket.
     pub fn socket(&self) -> &T {
         match self {
             Self::Plain(socket) => socket,
@@ -22,7 +21,6 @@ impl<T> Stream<T> {
         }
     }
 
-    /// Returns the peer's certificate, if it presented one.
     pub fn certificate(&self) -> Option<&CertificateDer<'static>> {
         match self {
             Self::Plain(_) => None,

@@ -40,7 +40,7 @@ impl TrustedCas {
             (Self::File(file), _) => Ok(Arc::clone(&*file.current())),
             (Self::System, Some(verifier)) => Ok(verifier.clone()),
             (Self::System, None) => {
-                // Building fails only if there is no CA. The next handshake then reloads them.
+                // Building fails only if the system has no CA. The next handshake then loads the CAs again.
                 let built =
                     WebPkiServerVerifier::builder_with_provider(system_roots().into(), provider()).build();
                 let verifier = built.map_err(|_| CertificateError::UnknownIssuer)?;

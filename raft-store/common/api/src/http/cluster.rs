@@ -47,14 +47,13 @@ pub struct ClusterInfo {
     pub checksum_agreement: ChecksumAgreement,
     /// Lease durations; absent before the cluster is formed.
     pub lease: Option<LeaseConfig>,
-    /// Which commands and records every member understands; 0 from controllers that do not report it.
+    /// The version of the log and record formats that every member understands; 0 if it is not reported.
     #[serde(default)]
     pub format_level: u32,
     /// Member id of the responding controller; absent from controllers that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_by: Option<u64>,
-    /// The members that currently respond to this controller, itself included; absent from controllers that do not measure round
-    /// trips.
+    /// The round trip to each member that responds to this controller, itself included, if measured.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub round_trips: Vec<RoundTrip>,
     /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
@@ -72,10 +71,10 @@ pub struct ClusterInfo {
     /// Controllers of other clusters that this controller has seen in the last few seconds, after a restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_clusters: Vec<OtherClusterInfo>,
-    /// Whether the cluster is the key store alone: it has no domain, drones, templates, saved files or proxies' machines.
+    /// Whether the cluster is only a key store, without a domain, drones, templates, saved files or proxies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub key_store_only: bool,
-    /// A warning if the responding controller's disk is stuck, full or near its reserve.
+    /// A warning if the responding controller's disk is stuck, full or nearly full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_warning: Option<String>,
 }
@@ -86,7 +85,7 @@ pub struct ClusterInfo {
 pub struct OtherClusterInfo {
     /// The id of the other cluster.
     pub cluster_id: String,
-    /// The other controller's peer address if it is a successor, and otherwise its URL.
+    /// The other controller's peer address if its cluster replaces this one, and otherwise its URL.
     pub address: String,
     /// Whether the other cluster was restored to replace this one. If false, this is the restored one.
     pub is_successor: bool,
@@ -101,7 +100,7 @@ pub struct MemberInfo {
     pub url: Option<String>,
     /// The member's peer address.
     pub peer_addr: String,
-    /// Identity of the disk that the id belongs to, hexadecimal.
+    /// The identity of the member's disk, to which its member id is tied, in hexadecimal.
     #[serde(default)]
     pub identity: String,
     /// Why the responding controller can't reach the member, and what to do; absent if it can.
@@ -161,7 +160,7 @@ pub struct LeaderChange {
     pub without_leader_ms: u64,
 }
 
-/// POST `/ctrl/cluster/init`, to a waiting controller.
+/// POST `/ctrl/cluster/init`, to a controller that is waiting to form or join a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct InitCluster {
@@ -230,7 +229,7 @@ pub struct MemberChangeResult {
     pub updated: bool,
 }
 
-/// POST `/ctrl/cluster/format-level`: raises the format level.
+/// POST `/ctrl/cluster/format-level`: raises the version of the cluster's log and record formats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FormatLevel {
     /// The new format level.
@@ -240,7 +239,7 @@ pub struct FormatLevel {
 /// POST `/ctrl/cluster/max-ttl`: raises the longest ttl of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MaxTtl {
-    /// The new ceiling in milliseconds: at least the current value, and at most 24 hours.
+    /// The new longest ttl in milliseconds: at least the current value, and at most 24 hours.
     #[schema(maximum = 86_400_000)]
     pub max_ttl_ms: u64,
 }

@@ -136,8 +136,8 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(minimum = 0)]
     pub max_idle_seconds: Option<i32>,
-    /// One token for all connections, which the backend gets as `SESSION_BACKEND_STATIC_TOKEN`. It has no user and cannot be
-    /// revoked.
+    /// Whether all connections share one token, which has no user and cannot be revoked. The backend gets it
+    /// as `SESSION_BACKEND_STATIC_TOKEN`.
     #[serde(default)]
     pub use_static_token: bool,
     /// Subdomain of the URL.
@@ -164,17 +164,17 @@ pub struct SpawnConfig {
     /// Ours: the readiness check; by default that of `probe_as_visitor`, or else any HTTP response to `HEAD /`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
-    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A TTL above the cluster's
-    /// ceiling is lowered to it.
+    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's lease expiry.
+    /// A value above the cluster's maximum TTL is lowered to that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
     /// Ours: a ready backend that fails this check is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
-    /// Ours: HTTP probes have a host name of the key and the proxy's headers, and without `ready` the backend
-    /// is ready once `GET /` returns a status below 500 other than 400 and 421. By default true in a template, and
-    /// otherwise false.
+    /// Ours: whether HTTP probes look like a visitor's requests, with a host name of the key and the proxy's
+    /// headers. Without `ready`, the backend is then ready once `GET /` returns a status below 500 other than
+    /// 400 and 421. By default true in a template, and otherwise false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe_as_visitor: Option<bool>,
     /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.

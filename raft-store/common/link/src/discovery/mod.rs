@@ -1,8 +1,7 @@
 //! Controller selection and connection setup for drones and proxies.
 //!
-//! Any controller that reaches the leader can serve a session; the leader only saves a hop. A controller is a
-//! candidate only if it responds to this program. A recently failed controller is tried last, even if it
-//! leads.
+//! Any controller that reaches the leader can serve a session; the leader only saves a hop. Only those that
+//! respond to this program are candidates. One that failed recently is tried last, even if it leads.
 
 mod complaints;
 mod reach;
@@ -110,7 +109,7 @@ impl Discovery {
         }
     }
 
-    /// Sets `fallback_timeout`, so that choosing a controller does not outlast a short lease.
+    /// Limits the wait for a better controller than a recently failed one, so that short leases survive it.
     pub fn set_fallback_timeout(&self, timeout: Duration) {
         *self.fallback_timeout.lock() = timeout;
     }
@@ -132,8 +131,7 @@ impl Discovery {
     }
 
     /// Queries all known controllers but `except`, and the leaders that they name. Returns the `wanted`
-    /// answers, sorted: the leader, followers, leaderless controllers, then recently failed ones by time of
-    /// failure.
+    /// answers: first the leader, then followers, leaderless controllers, and failed ones by time of failure.
     async fn survey(&self, except: Option<&str>, wanted: fn(&Answer) -> bool) -> Vec<Answer> {
         let mut asked: BTreeSet<String> = except.map(str::to_owned).into_iter().collect();
         let mut ask_once = |url: String| {

@@ -36,7 +36,6 @@ const REASON_CHARS_MAX: usize = 512;
 
 pub type Socket = WebSocketStream<holdfast_tls::Stream<SilenceLimit>>;
 
-/// Why a socket to a controller could not be opened, or was closed.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     #[error("cannot connect: {0}")]
@@ -224,7 +223,6 @@ pub fn frame(message: &impl Serialize) -> Option<Message> {
     }
 }
 
-/// Sends `frames` and flushes them to the kernel.
 pub async fn send(
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
     frames: impl IntoIterator<Item = Message>,

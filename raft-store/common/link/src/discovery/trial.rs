@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::error::Error;
 use std::time::Duration;
 
-/// Timeout for each of the three requests.
+/// Timeout for each of the three requests that [`try_as_drone`] makes.
 const REQUEST_MAX: Duration = Duration::from_secs(5);
 
 /// Details from a controller that accepted the drone's socket. A `--forward-auth` service may hide them.

@@ -1,6 +1,6 @@
 //! Splits and reassembles messages. A part is a binary frame: a lane byte, a flags byte, and a piece of data.
 //!
-//! A lane carries one message at a time. A part flagged [`FIRST`] discards the lane's unfinished message.
+//! Each priority lane carries one message at a time. A part flagged [`FIRST`] discards an unfinished one.
 
 pub(super) const LANES: usize = 5;
 /// Flags that mark the first and the last part of a message.
@@ -14,7 +14,6 @@ pub(super) fn part(lane: u8, message: &[u8], start: usize, bytes_max: usize) -> 
     ([&[lane, flags], &message[start..end]].concat(), end)
 }
 
-/// Why a binary frame is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadPart {
     #[error("a binary frame must begin with a lane below {LANES} and a byte of flags")]

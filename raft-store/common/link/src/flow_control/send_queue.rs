@@ -11,9 +11,9 @@ use super::window::Window;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The maximum message size of each lane but the last, in bytes.
+/// The maximum message size of each priority lane but the last, in bytes.
 const LANE_LIMITS: [usize; LANES - 1] = [2 << 10, 8 << 10, 32 << 10, 128 << 10];
-/// The link counts as jammed if a large renewal or response is unread after this time plus a round trip.
+/// The link is jammed if a large lease renewal or its response is unread after this time plus a round trip.
 const JAM_AFTER: Duration = Duration::from_millis(250);
 
 /// A priority class in the send queue. Lower lanes are sent first.
@@ -72,18 +72,18 @@ impl Waiting {
     }
 }
 
-/// The outgoing messages of one socket, except renewals. The caller limits its size.
+/// The outgoing messages of one socket, except lease renewals, which bypass it. The caller limits its size.
 #[derive(Debug, Default)]
 pub struct SendQueue {
     lanes: [Waiting; LANES],
     window: Window,
-    /// Whether the peer can reassemble parts.
+    /// Whether the peer can reassemble messages that are split into parts.
     sends_parts: bool,
     is_first_lane_only: bool,
     wants_ping: bool,
-    /// The end position and backend of each message sent from a later lane that the peer has not read yet.
+    /// The end offset and backend of each lower-priority message that was sent but not yet read by the peer.
     unread: VecDeque<(u64, String)>,
-    /// The end position and send time of each large message that bypassed this queue and is still unread.
+    /// The end offset and send time of each large message that bypassed this queue and is still unread.
     unread_urgent: VecDeque<(u64, Instant)>,
 }
 
@@ -129,7 +129,7 @@ impl SendQueue {
         while self.unread_urgent.pop_front_if(|(end, _)| *end <= self.window.confirmed()).is_some() {}
     }
 
-    /// Pauses or resumes all lanes but the first.
+    /// Pauses or resumes sending from all lanes but the highest-priority one.
     pub fn hold_large(&mut self, is_held: bool) {
         self.is_first_lane_only = is_held;
     }

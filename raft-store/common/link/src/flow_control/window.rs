@@ -18,14 +18,14 @@ const RATE_SPAN: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(super) struct Window {
     sent: u64,
-    /// The position of the latest ping.
+    /// The number of bytes that had been sent as of the latest ping.
     pinged: u64,
-    /// The position up to which the other side has read.
+    /// The number of sent bytes that the other side is known to have read.
     confirmed: u64,
     /// The position and send time of the ping whose round trip is being measured.
     timed: Option<(u64, Instant)>,
     shortest_round_trip: Option<Duration>,
-    /// When recent pongs arrived, and the position that was confirmed before each.
+    /// When recent pongs arrived, each with the value of `confirmed` before it.
     pongs: VecDeque<(Instant, u64)>,
 }
 
@@ -53,7 +53,7 @@ impl Window {
         ((delivered as f64 * time.div_duration_f64(RATE_SPAN)) as u64).clamp(BYTES_MIN, BYTES_MAX)
     }
 
-    /// Returns the size of a part, which is also the number of bytes between pings.
+    /// Returns the size of the parts that large messages are split into, and the bytes between two pings.
     pub(super) fn step(&self, now: Instant) -> usize {
         (self.size(now) / 4) as usize
     }
