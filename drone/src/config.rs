@@ -13,7 +13,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// The environment variable that holds the path of the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_DRONE_CONFIG";
 
 /// Valid values of `--prune-after`, in milliseconds: an hour to a year.

@@ -10,8 +10,8 @@
 //!
 //! 1. A backend's reported idle time never exceeds the time since its last connection, or since polling
 //!    began. After a poll that fails or hangs, the backend counts as busy until one succeeds.
-//! 2. A notice is resent until it is acknowledged, always with the current state. After a reconnect all
-//!    notices are sent again, unless the session is resumed.
+//! 2. A busy or idle notice is resent until it is acknowledged, always with the current state. After a
+//!    reconnect all notices are sent again, unless the session is resumed.
 //! 3. `activity_id` grows with each message across all sessions, so that a controller can detect stale ones.
 //! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other cause only one notice.
 //! 5. The cost of a call depends on the backends that it affects, not on their total number.
@@ -25,12 +25,11 @@ use std::collections::BTreeSet;
 
 /// How long a backend must be without a connection to be reported idle.
 pub const IDLE_AFTER_MS: i64 = 2_000;
-/// Backoff for unacknowledged notices.
+/// Backoff for resending unacknowledged busy or idle notices.
 const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
-/// How long a poll's result stays valid, since the next poll may hang.
+/// How long a poll of a backend's connections stays valid, since the next poll may hang.
 const POLL_VALID_MS: i64 = 5_000;
 
-/// The result of polling one port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortActivity {
     pub open: u64,
@@ -67,15 +66,15 @@ struct Sent {
 struct Watched {
     token: u64,
     first_seen_ms: i64,
-    /// The time of the last successful poll.
+    /// The time of the last successful poll of the backend's connections.
     polled_at_ms: i64,
     open: u64,
-    /// True if the last poll failed.
+    /// True if the last poll of the backend's connections failed.
     unseen: bool,
     /// The last time at which a connection is known to have been open.
     active_ms: Option<i64>,
     acknowledged: Option<Notice>,
-    /// The last notice sent, with the id of the first message that carried it.
+    /// The last busy or idle notice sent, with the id of the first message that carried it.
     said: Option<(i64, Notice)>,
     sent: Option<Sent>,
     /// When to resend the idle time at a controller's request, after a fresh poll.
@@ -120,11 +119,11 @@ impl Watched {
 #[derive(Debug, Default)]
 pub struct Tracker {
     backends: Table<String, Watched>,
-    /// When each backend's next notice is due.
+    /// When each backend's next busy or idle notice is due.
     due: Schedule<String>,
     /// The backends of each message that is in flight.
     in_flight: Table<i64, BTreeSet<String>>,
-    /// The time until which each backend stays awake. Separate from `backends`, since it need not be ready.
+    /// When each backend's request to stay awake ends. Unlike `backends`, it includes unready backends.
     awake_until: Table<String, i64>,
     last_id: i64,
 }

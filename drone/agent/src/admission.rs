@@ -2,10 +2,10 @@
 //!
 //! Invariants:
 //!
-//! 1. A process starts a backend id at most once. An accepted id is remembered until its spawn's
+//! 1. A drone process starts a backend id at most once. An accepted id is remembered until its spawn's
 //!    `soft_terminate_at`, even after the backend has ended, since a lagging controller may resend the spawn.
-//!    A later duplicate is refused by its deadline, or by the backend's directory if its deadline is a little
-//!    later. A spawn that was reported without a directory is remembered until no duplicate can be in time.
+//!    A later duplicate is refused because it is past its deadline, or because the backend's directory
+//!    exists. A spawn that was reported without a directory is remembered until any duplicate is too late.
 //! 2. A spawn is not started after its `soft_terminate_at`, or with deadlines from another process's clock.
 //! 3. Only a spawn with deadlines from this process's clock may be reported as ended. An earlier process may
 //!    have started any other, which would still run under its guard.
@@ -21,7 +21,6 @@ use holdfast_api::{Deadlines, LeaseConfig, TerminationReason};
 /// Limit on a drone's running or remembered backends, and separately on terminations that precede a spawn.
 pub const BACKENDS_MAX: usize = 20_000;
 
-/// The decision about a spawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Start the backend. Its id is now remembered.
@@ -30,8 +29,8 @@ pub enum Verdict {
     Repeated,
     /// The soft deadline has passed, so report that the backend was not started.
     TooLate,
-    /// The deadlines may be from another process's clock, whose guard may run the backend. Start nothing and
-    /// report nothing, so that the key expires.
+    /// The deadlines may be from an earlier drone process, which may have started the backend. Start nothing
+    /// and report nothing, so that the key expires.
     NotOurTime,
     /// Termination was requested before the spawn, so report that the backend was not started.
     Ended(TerminationReason),
@@ -46,14 +45,14 @@ pub struct Admission {
     accepted: Table<String, i64>,
     /// When to forget the id of each finished backend.
     forget_at: Schedule<String>,
-    /// The reason of each termination that was requested before its backend's spawn.
+    /// The reason of each termination that was requested before its backend's spawn arrived.
     ended: Table<String, TerminationReason>,
     /// When to forget each entry of `ended`.
     ended_until: Schedule<String>,
 }
 
 impl Admission {
-    /// Decides on a spawn, and remembers the id if it is to be started. `lease` is the key's, if known.
+    /// Decides whether to start a spawn, and if so remembers its id. `lease` is its key's lease timing.
     pub fn judge(
         &mut self,
         backend: &str,
@@ -108,7 +107,7 @@ impl Admission {
         self.accepted.contains(backend)
     }
 
-    /// Remembers an abandoned spawn for longer, since it may have left no directory to refuse a duplicate.
+    /// Remembers a failed spawn's id for longer, since it may have left no directory to reveal a duplicate.
     pub fn gave_up(&mut self, backend: &str, lease: Option<LeaseConfig>, now_ms: i64) {
         self.accepted.insert(backend.to_owned(), latest_soft_terminate_at(lease, now_ms));
     }
@@ -125,7 +124,6 @@ impl Admission {
         }
     }
 
-    /// Forgets the expired entries.
     pub fn tidy(&mut self, now_ms: i64) {
         while let Some(backend) = self.forget_at.pop_due(now_ms) {
             self.accepted.remove(&backend);
@@ -135,15 +133,14 @@ impl Admission {
         }
     }
 
-    /// Returns the numbers of accepted ids and of early terminations.
     #[cfg(test)]
     pub(crate) fn sizes(&self) -> (usize, usize) {
         (self.accepted.len(), self.ended.len())
     }
 }
 
-/// Returns true if the deadlines are ordered and count from a past moment. That moment may precede the start
-/// of this process, since a resent spawn counts from its key's acquisition.
+/// Returns true if the deadlines fit this process's clock: they are ordered, and count from a past moment.
+/// That may precede the process's start, since a resent spawn counts from its key's acquisition.
 fn is_of_our_time(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
     let acquired_at =
         |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);

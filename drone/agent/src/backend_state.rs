@@ -75,7 +75,7 @@ pub enum Observation {
     StartedTooLate,
     /// The backend could not be started, or its guard failed, for this reason.
     Failed(String),
-    /// The backend must be terminated for this reason, which a restart of its key resolves.
+    /// The backend must be terminated because of this problem, which a new backend of its key will not have.
     Obsolete(String),
     /// The backend's files are too large. It gets no grace period, in which it would keep writing.
     OutOfRoom(String),
@@ -149,7 +149,6 @@ impl Observation {
     }
 }
 
-/// The actions that result from an observation or a decision.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     /// States to report, in order.
@@ -179,13 +178,11 @@ pub struct Lifecycle {
     signal: Option<i32>,
     /// Why the backend ended, if that was not a deliberate termination.
     failure: Option<TerminationReason>,
-    /// A human-readable description of the failure.
     problem: Option<String>,
     warning: Option<String>,
 }
 
 impl Lifecycle {
-    /// Creates the lifecycle of a scheduled backend that will listen at `address`.
     pub fn new(address: SocketAddr) -> Self {
         Self {
             address,
@@ -208,7 +205,6 @@ impl Lifecycle {
         changes
     }
 
-    /// Applies an observation, and returns the resulting changes.
     pub fn learn(&mut self, observation: Observation) -> Changes {
         let mut changes = Changes::default();
         let address = self.address;
@@ -334,7 +330,6 @@ impl Lifecycle {
         self.end.map(|end| end.kind)
     }
 
-    /// Returns the reason of the first termination.
     pub fn end_reason(&self) -> Option<TerminationReason> {
         self.end.map(|end| end.reason)
     }

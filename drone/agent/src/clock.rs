@@ -34,12 +34,10 @@ impl DroneClock {
         self.of_boot_ms(boot_ms())
     }
 
-    /// Converts milliseconds of `CLOCK_BOOTTIME` to drone time.
     pub fn of_boot_ms(&self, boot_ms: i64) -> i64 {
         boot_ms.saturating_add(self.offset_ms)
     }
 
-    /// Converts drone time to milliseconds of `CLOCK_BOOTTIME`.
     pub fn to_boot_ms(&self, drone_ms: i64) -> i64 {
         drone_ms.saturating_sub(self.offset_ms)
     }

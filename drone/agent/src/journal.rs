@@ -16,8 +16,8 @@
 //!
 //! A drone can be upgraded and rolled back while its backends run.
 //!
-//! - *A field* is added with `#[serde(default)]` and needs no new version: earlier drones ignore it.
-//! - *A variant* of an end's kind or reason needs none either: an earlier drone reads the note as a soft end.
+//! - *A new field* gets `#[serde(default)]` and needs no new version: earlier drones ignore it.
+//! - *A new termination kind or reason* needs no new version: an earlier drone reads it as a soft one.
 //! - *A new version* is for a journal that an earlier drone must not act on. It does not adopt such a
 //!   backend: the guard ends the backend at its deadline, the key expires, and the id is never started again
 //!   ([`DirVerdict::Newer`]). Raise [`VERSION`], and read the earlier versions too.
@@ -45,7 +45,6 @@ const HEAD: &str = "holdfast-journal ";
 const END_HEAD: &str = "holdfast-end ";
 const CHECKSUM_DIGITS: usize = 8;
 
-/// The journal's record of an accepted backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The boot to which this record's times refer.
@@ -56,7 +55,6 @@ pub struct Record {
     pub backend: String,
     pub key: KeyConfig,
     pub token: u64,
-    /// The address on which the backend must listen.
     pub address: SocketAddr,
     /// The initial soft deadline, in milliseconds of `CLOCK_BOOTTIME`.
     pub soft_boot_ms: i64,
@@ -73,7 +71,7 @@ pub struct Record {
     /// The identity of the file that the guard locks: see [`crate::Evidence`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guard_log: Option<FileId>,
-    /// The key's own lease timing, if any.
+    /// The key's lease timing, if it overrides the cluster's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -89,7 +87,6 @@ pub struct FileId {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
-    /// The journal is corrupt.
     #[error("it is damaged: {0}")]
     Content(String),
     /// The journal is missing although a guard is running.
@@ -157,8 +154,8 @@ impl EndNote {
         encode(END_HEAD, VERSION_FIRST, self)
     }
 
-    /// Decodes a note. An unreadable one still shows that termination was requested, and counts as a soft one
-    /// whose grace period begins when the guard is found.
+    /// Decodes a stored termination request. An unreadable one still counts, as a soft termination whose
+    /// grace period begins when the guard is found.
     fn read(content: &Content, boot_id: &str) -> Option<Self> {
         let unreadable = Self {
             boot_id: boot_id.to_owned(),
@@ -195,7 +192,6 @@ pub enum DirVerdict {
     Damaged(Damage),
 }
 
-/// The result of reading one file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Content {
     #[default]
@@ -228,7 +224,6 @@ pub struct Boot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
     pub verdict: DirVerdict,
-    /// The recorded termination request, if any.
     pub end: Option<EndNote>,
 }
 

@@ -33,11 +33,9 @@ use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Renewals are retried after a fifth of the time from `renew_at` to the soft deadline.
+/// A renewal is retried after the time from `renew_at` to the soft deadline, divided by this.
 pub const RENEW_RETRY_PARTS: i64 = 5;
-/// Lower bound of the renewal retry interval.
 pub const RENEW_RETRY_MS_MIN: i64 = 50;
-/// Upper bound of the renewal retry interval.
 pub const RENEW_RETRY_MS_MAX: i64 = 2_000;
 /// Renewals that are due within this time are batched with one that is due now.
 pub const RENEW_COALESCE_MS: i64 = 20;
@@ -61,7 +59,6 @@ pub enum Duty {
     },
 }
 
-/// The result of applying a granted renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
     /// The new deadlines are in effect.
@@ -77,7 +74,7 @@ pub enum Renewal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Held,
-    /// Like `Held`, but already terminating, so no soft termination is due at `soft_terminate_at`.
+    /// The key is still renewed, but its backend is terminating, so nothing is due at `soft_terminate_at`.
     Ending,
     WindingDown,
     Soft,
@@ -99,7 +96,7 @@ struct Lease {
     phase: Phase,
     /// When to request the next renewal.
     ask_at: i64,
-    /// First and last `local_time` sent since the deadlines last changed.
+    /// The `local_time` of the first and the last renewal request since the deadlines last changed.
     asked: Option<(i64, i64)>,
     /// `asked` for the previous deadlines, since responses to retries may arrive after the accepted one.
     answered: Option<(i64, i64)>,
@@ -131,7 +128,7 @@ pub struct LeaseKeeper {
     leases: Table<String, Lease>,
     /// When each lease next needs action.
     wakes: Schedule<String>,
-    /// The rounds by [`Lease::own_ttl_ms`]. Empty rounds are removed.
+    /// The groups of keys that are renewed together, by [`Lease::own_ttl_ms`]. Empty groups are removed.
     rounds: BTreeMap<Option<u64>, Round>,
 }
 
@@ -139,7 +136,7 @@ pub struct LeaseKeeper {
 #[derive(Debug, Default)]
 struct Round {
     backends: BTreeSet<String>,
-    /// The earliest start of the next round, since after a restart many keys become due one by one.
+    /// The earliest start of the next renewal round, since after a restart many keys become due one by one.
     next_from: Option<i64>,
 }
 
@@ -207,7 +204,7 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // The key was renewed early with its round. Retry at its own time, when it may be allowed again.
+            // The request went out early, with other keys. Retry at this key's own time, when it may succeed.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -317,7 +314,7 @@ impl LeaseKeeper {
         duties
     }
 
-    /// Starts a round for each ttl that has a newly due key and is past its `next_from`. Returns those ttls.
+    /// Starts a renewal round for each ttl with a newly due key, unless before `next_from`. Returns the ttls.
     fn begin_rounds(&mut self, now_ms: i64) -> BTreeSet<Option<u64>> {
         let mut begun = BTreeSet::new();
         let due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
@@ -334,12 +331,12 @@ impl LeaseKeeper {
 
     /// Returns any key's shortest time from `renew_at` to its soft deadline. `formed` is the default lease.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
-        // Two keys suffice: `None` (the default lease) sorts first, and then the shortest own ttl.
+        // Two entries suffice: `None` (the default lease) sorts first, and then the shortest custom ttl.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));
         leases.map(|lease| lease.soft_terminate_ms.saturating_sub(lease.renew_ms)).min()
     }
 
-    /// Returns when [`LeaseKeeper::due`] next has a duty.
+    /// Returns when [`LeaseKeeper::due`] next has a renewal or a termination to return.
     pub fn next_wake(&self) -> Option<i64> {
         self.wakes.next()
     }
@@ -350,7 +347,6 @@ impl LeaseKeeper {
         renewed.map(|(_, lease)| lease.deadlines.soft_terminate_at).min()
     }
 
-    /// The deadlines that stand for a backend.
     #[cfg(test)]
     pub fn deadlines(&self, backend: &str) -> Option<Deadlines> {
         self.leases.get(backend).map(|lease| lease.deadlines)

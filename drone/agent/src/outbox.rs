@@ -19,15 +19,13 @@ use holdfast_api::drone::{BackendEvent, BackendReport, MessageFromDrone};
 use holdfast_api::{BackendState, BackendStatus};
 use std::collections::BTreeSet;
 
-/// The time after which an unacknowledged report is resent.
 pub const RESEND_MS: i64 = 2_000;
 /// How long states below `ready` are held back, so that they can be batched with later ones.
 pub const HOLD_MS: i64 = 50;
 /// The queue length at which new spawns are deferred: eight statuses for each backend.
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
-/// Limit on reports that are sent but not acknowledged.
 pub const IN_FLIGHT_MAX: usize = 512;
-/// Limit on resent reports per [`RESEND_MS`].
+/// Limit on the number of reports that are resent per [`RESEND_MS`].
 const REPEATED_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -70,12 +68,12 @@ impl Outbox {
         self.by_backend.entry(backend_id.to_owned()).or_default().insert(event_id);
     }
 
-    /// Returns the id of the backend's held report, which can only be its newest.
+    /// Returns the id of the backend's report that is held back for batching, which can only be its newest.
     fn held_id(&self, backend_id: &str) -> Option<i64> {
         self.by_backend.get(backend_id)?.last().copied().filter(|event_id| self.held.contains(event_id))
     }
 
-    /// Releases the backend's held report for sending.
+    /// Stops holding back the backend's report for batching, so that it is sent next.
     pub fn release(&mut self, backend_id: &str, now_ms: i64) {
         if let Some(event_id) = self.held_id(backend_id) {
             self.end_hold(event_id, now_ms);
@@ -90,7 +88,6 @@ impl Outbox {
         }
     }
 
-    /// Removes and returns the acknowledged report `event_id`.
     pub fn acknowledged(&mut self, event_id: i64) -> Option<BackendEvent> {
         let event = self.take(event_id)?;
         if let Some(of_backend) = self.by_backend.get_mut(&event.backend_id) {

@@ -10,7 +10,7 @@
 //! - A container outlives its guard, so the drone notes its id before it starts the guard. The id names the container's
 //!   cgroup, in which its processes are found without the engine.
 //!
-//! Without a proof the drone reports nothing, and the key expires. Journals of earlier releases have none.
+//! Without a proof that the backend is gone, nothing is reported and the key expires. Old journals have none.
 
 use crate::journal::{Content, FileId, Record};
 use serde::{Deserialize, Serialize};
@@ -41,13 +41,13 @@ pub struct Evidence {
 /// The check that proves a backend gone, so that it can be reported as terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Proof {
-    /// No proof is possible.
+    /// Nothing can prove that the backend is gone.
     Missing,
     /// The backend's init has exited or is exiting, which makes the kernel kill its whole PID namespace.
     InitExited,
     /// The backend has ended once the cgroup of the container with this id is empty.
     EmptyCgroup(String),
-    /// Without a note, no guard was given a container to start. The engine has to confirm that none runs.
+    /// No container id was recorded, so no guard has started one. The engine must confirm that none runs.
     NoContainerStarted,
 }
 

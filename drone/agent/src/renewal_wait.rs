@@ -1,9 +1,9 @@
 //! The adaptive timeout after which a drone with an unanswered renewal tries another controller.
 //!
-//! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, a move
-//! gains nothing, so the timeout is twice the previous wait.
+//! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, another
+//! controller is no faster, so the timeout is twice as long as the previous renewal had to wait.
 //!
-//! `room_ms` is [`Agent::renewal_room_ms`](crate::Agent::renewal_room_ms).
+//! `room_ms` is the shortest renewal window of any key: [`crate::Agent::renewal_room_ms`].
 
 const FIRST_TIMEOUT_MS_MIN: u64 = 500;
 const FIRST_TIMEOUT_MS_MAX: u64 = 3_000;
@@ -12,11 +12,11 @@ const TIMEOUT_MS_MAX: u64 = 12_000;
 /// Tracks how long renewals wait for a response. Times are in milliseconds.
 #[derive(Debug, Default)]
 pub struct RenewalWait {
-    /// When this session sent its first request after the last response.
+    /// When this session sent its first renewal request after the last response.
     since: Option<i64>,
-    /// How long the previous wait lasted, in any session.
+    /// How long the previous renewal waited for its response, in any session.
     previous_ms: u64,
-    /// When a response last ended a wait.
+    /// When an awaited renewal response last arrived.
     answered_at: Option<i64>,
 }
 
@@ -26,13 +26,12 @@ impl RenewalWait {
         (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
     }
 
-    /// Returns the current timeout, which leaves a quarter of `room_ms` for a move.
+    /// Returns the current timeout, which leaves a quarter of `room_ms` for changing controllers.
     pub fn timeout_ms(&self, room_ms: Option<u64>) -> u64 {
         let longest_ms = (room_ms.unwrap_or(u64::MAX) / 4 * 3).min(TIMEOUT_MS_MAX);
         self.previous_ms.saturating_mul(2).min(longest_ms).max(Self::first_timeout_ms(room_ms))
     }
 
-    /// Returns when the current wait began.
     pub fn since(&self) -> Option<i64> {
         self.since
     }

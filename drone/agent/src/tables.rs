@@ -11,7 +11,7 @@ thread_local! {
     static TOUCHED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Counts one touched entry in tests.
+/// Returns how many entries this thread has touched.
 #[cfg(test)]
 pub(crate) fn touched() -> u64 {
     TOUCHED.get()
@@ -22,7 +22,6 @@ fn touch() {
     TOUCHED.set(TOUCHED.get() + 1);
 }
 
-/// An ordered map.
 #[derive(Debug)]
 pub struct Table<K, V>(BTreeMap<K, V>);
 
@@ -138,7 +137,6 @@ impl<K: Ord + Clone> Schedule<K> {
         self.moments.contains_key(key)
     }
 
-    /// Returns the earliest scheduled time.
     pub fn next(&self) -> Option<i64> {
         touch();
         self.by_time.first().map(|(at, _)| *at)

@@ -42,7 +42,6 @@ impl AlarmLink {
     }
 }
 
-/// The alarm of one backend's key.
 pub(super) struct BackendAlarm {
     link: Arc<AlarmLink>,
     backend: String,
@@ -50,7 +49,7 @@ pub(super) struct BackendAlarm {
     /// Allows one request at a time, which keeps them in order and leaves room for other backends.
     permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// Caches the last due alarm and when its read began. Locked by the waiter whose `Wait` is in flight.
+    /// Caches the last due alarm and when its read began. Locked by the caller whose query is in flight.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 

@@ -49,13 +49,11 @@ use tracing::warn;
 
 /// The environment variable that gives a backend the path of its socket.
 pub const ENV_SOCKET: &str = "HOLDFAST_SOCKET";
-/// Maximum number of concurrent connections per backend.
 const CONNECTIONS_MAX: usize = 16;
 
 /// Limits the threads that do blocking IO in the data directory for backend sockets.
 static DISK_THREADS: Semaphore = Semaphore::const_new(32);
 
-/// Saves the files of running backends.
 pub trait SavesFiles: Send + Sync {
     /// Succeeds once a committed save contains everything written to the key's files before this call.
     fn save_for_backend(
@@ -81,7 +79,7 @@ pub struct SocketServices {
     pub dirs: BackendsDir,
     pub events: mpsc::Sender<Event>,
     pub alarms: Arc<AlarmLink>,
-    /// Absent without `--files-store`.
+    /// Saves backends' files. `None` without `--files-store`.
     pub files: Option<Arc<dyn SavesFiles>>,
 }
 
@@ -183,7 +181,7 @@ impl BackendSocket {
         if self.options.files.is_some() { self.services.files.clone() } else { None }
     }
 
-    /// Waits until the backend is not paused for a save, and blocks further pauses until the guard drops.
+    /// Waits until the backend is not paused for a save. The returned lock blocks further pauses.
     pub(crate) async fn between_stops(&self) -> Option<OwnedRwLockReadGuard<()>> {
         Some(self.saver()?.stop_gate(&self.key).read_owned().await)
     }

@@ -27,7 +27,7 @@ const AWAKE: &str = "awake";
 const OUTSIDE_PREFIX: &str = "/tmp/holdfast-";
 /// The longest path that fits into `sockaddr_un`.
 const PATH_BYTES_MAX: usize = 107;
-/// Any user may connect, since callers are checked. The sticky bit keeps `systemd-tmpfiles` from deleting it.
+/// Any user may connect, since callers are checked. The sticky bit makes `systemd-tmpfiles` spare the socket.
 const SOCKET_MODE: u32 = 0o1666;
 const DIR_MODE: u32 = 0o755;
 
@@ -44,16 +44,14 @@ pub enum Reach {
     OtherUser,
 }
 
-/// A listening socket and its directory.
 #[derive(Debug)]
 pub struct Bound {
     /// The directory that contains only the socket.
     pub dir: PathBuf,
-    /// In non-blocking mode.
+    /// The listening socket, in non-blocking mode.
     pub listener: UnixListener,
 }
 
-/// Creates the socket of the backend whose directory is `backend_dir`.
 pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let inside = backend_dir.join(SOCKET_DIR);
     let fits = inside.join(SOCKET_NAME).as_os_str().len() <= PATH_BYTES_MAX;
@@ -61,7 +59,7 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // Skip the backend's directory, `backends` and the data directory, which the guard rebuilds.
+        // Skip the three innermost directories, which the guard recreates in the backend's mount namespace.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };

@@ -5,7 +5,6 @@ use holdfast_api::files_socket::FilesFailure;
 use hyper::StatusCode;
 use serde::Serialize;
 
-/// The `kind` field of an error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum RefusalKind {

@@ -43,7 +43,6 @@ static LINGERING: Semaphore = Semaphore::const_new(128);
 /// Limits the threads that check callers.
 static CHECK_THREADS: Semaphore = Semaphore::const_new(32);
 
-/// The limits on one backend's connections.
 struct Admission {
     rate: DefaultDirectRateLimiter,
     own: Arc<Semaphore>,
@@ -130,7 +129,7 @@ async fn refuse(mut stream: UnixStream, refusal: Refusal) {
     linger(stream).await;
 }
 
-/// Drains the rest of the request. If the caller's write failed, it would not read the response.
+/// Reads and discards the rest of the request, since a caller whose write fails would not read the response.
 async fn linger(mut stream: UnixStream) {
     let Ok(_permit) = LINGERING.try_acquire() else { return };
     let _ = stream.shutdown().await;

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 #[derive(Debug)]
 pub enum Event {
     Session(SessionEvent),
-    /// The controller's reply to the drone's query for routed ports.
+    /// The controller's list of ports that proxies may still route to.
     RoutedPorts(RoutedPorts),
     /// SIGTERM or SIGINT: shut down gracefully, or immediately on the second signal.
     Stop,
@@ -57,7 +57,6 @@ impl Event {
     }
 }
 
-/// An event of the session with a controller.
 #[derive(Debug)]
 pub enum SessionEvent {
     /// A controller has answered the handshake.

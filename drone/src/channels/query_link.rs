@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
-/// A query keeps its permits until the reply, even if the caller has given up.
+/// An unanswered query. It keeps its permits until the reply, even if the caller has given up.
 struct PendingQuery<R> {
     caller: oneshot::Sender<R>,
     _permits: Vec<OwnedSemaphorePermit>,
@@ -16,7 +16,7 @@ struct PendingQuery<R> {
 
 /// The queries of one session, whose replies are of type `R`.
 pub struct QuerySession<R> {
-    /// Weak, because the event loop ends a session by dropping its sender.
+    /// The queue to the controller. It is weak because the event loop ends a session by dropping its sender.
     sender: mpsc::WeakSender<MessageFromDrone>,
     permits: Arc<Semaphore>,
     queries: Arc<Mutex<PendingRequests<PendingQuery<R>>>>,
@@ -76,10 +76,10 @@ impl<R> Drop for Withdrawal<'_, R> {
 
 /// Sends one kind of query through whichever session is current.
 pub struct QueryLink<R> {
-    /// Absent while the drone has no session.
+    /// The current session, or `None` while the drone has none.
     pub session: watch::Sender<Option<Arc<QuerySession<R>>>>,
     queries_max: usize,
-    /// Shared by all sessions, so that a late reply matches no later query.
+    /// The unanswered queries, numbered across sessions so that a late reply matches no later query.
     queries: Arc<Mutex<PendingRequests<PendingQuery<R>>>>,
 }
 

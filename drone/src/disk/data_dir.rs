@@ -47,7 +47,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::SystemTime;
 
-/// Maximum number of finished backends whose directories are kept.
 pub const FINISHED_MAX: usize = 1_000;
 /// Default limit on the total output of all backends.
 pub const OUTPUT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
@@ -114,7 +113,6 @@ impl DataDir {
         }
     }
 
-    /// Sets the limit on the total output of all backends.
     pub fn with_output_bytes_max(mut self, bytes: u64) -> Self {
         self.output_bytes_max = bytes;
         self
@@ -130,7 +128,6 @@ impl DataDir {
             .map_err(|source| DataDirError::Io { path: self.path.join("cluster_id"), source })
     }
 
-    /// Returns the directory's canonical path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -268,7 +265,7 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
-            // Treat unarchived output as running, so that a noisy neighbour cannot get it deleted.
+            // Rank unarchived output with that of running backends, so that a noisy one cannot evict it.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 match fs::metadata(&path) {

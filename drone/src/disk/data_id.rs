@@ -83,7 +83,7 @@ struct Stored {
     directory: Option<FileId>,
 }
 
-/// A stored id is valid only in the same directory, on certainly the same machine or in the same boot.
+/// Returns true if the stored id is from this directory, and certainly from this machine or this boot.
 fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     let same_boot = stored.boot_id == machine.boot_id;
     // After a reboot compare only the inode, since device numbers can change.

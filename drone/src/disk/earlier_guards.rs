@@ -1,8 +1,7 @@
 //! Keeps a resent spawn from starting a backend twice, even if the backend's directory is gone.
 //!
-//! The controllers repeat an unacknowledged spawn to the next drone with the same data id, and the backend's directory normally
-//! shows that it was started. An operator may have moved that directory or rolled it back, but the guard still names the backend
-//! in its command line.
+//! The controllers repeat an unacknowledged spawn to the next drone with the same data id. The backend's
+//! directory may have been moved or rolled back, but its guard's command line still names the backend.
 
 use holdfast_guard::{GUARD_ARGUMENT, processes};
 use std::collections::HashMap;

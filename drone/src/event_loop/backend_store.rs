@@ -20,7 +20,6 @@ use tracing::warn;
 /// The name that a journal gets once its backend's termination is acknowledged.
 const FINISHED: &str = "journal.finished";
 
-/// An error from creating a backend's directory and journal.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
     /// The backend id already has a directory or a guard, so it was accepted before.

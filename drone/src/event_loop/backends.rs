@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{mpsc, watch};
 
-/// Capacity of each backend's queue of observations.
 const OBSERVATIONS_MAX: usize = 16;
 
 impl EventLoop {

@@ -31,7 +31,7 @@ impl EventLoop {
                     if let Err(e) = dirs.forget_backend(&backend) {
                         warn!(backend, "its journal is not removed, so its end will be reported again: {e}");
                     }
-                    // If the queue is full, the archiver's next pass finds the backend.
+                    // If the queue is full, the output archiver finds the backend in its next periodic scan.
                     let _ = archiver.try_send(backend);
                     Event::Learned(Input::Tick)
                 };

@@ -69,14 +69,14 @@ impl EventLoop {
                 let told = link.hello.update;
                 self.links.insert(backend.clone(), *link);
                 self.step(Input::Greeted { backend: backend.clone(), told });
-                // Close the link unless the agent has adopted the backend, which consumed it.
+                // Close the connection to the guard, unless the agent took it by adopting the backend.
                 self.links.remove(&backend);
                 self.unexamined.remove(&backend);
                 return;
             }
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
-                    // The end time is unknown, so the cooldown starts now. Running backends keep their ports.
+                    // The end time is unknown, so the port's cooldown starts now, unless the backend runs.
                     self.ports.rest(record.address, record.lease);
                 }
                 let is_read = judged.is_some();

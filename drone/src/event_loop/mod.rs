@@ -47,7 +47,6 @@ const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
 /// How often a stopping drone checks whether the final saves are done.
 const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
 
-/// A fatal error of the event loop.
 #[derive(Debug, thiserror::Error)]
 pub enum EventLoopError {
     #[error("the deadline timer failed: {0}")]
@@ -89,7 +88,6 @@ pub struct EventLoop {
     holdings: watch::Sender<Holdings>,
     /// The queue of messages to the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
-    /// The desired state of each supervised backend.
     desired: HashMap<String, watch::Sender<Desired>>,
     /// The sockets of the backends in `running`.
     sockets: HashMap<String, Arc<BackendSocket>>,
@@ -104,12 +102,11 @@ pub struct EventLoop {
     log_readers: LogReaders,
     /// Queues backends for output archiving once their termination is acknowledged.
     archiver: mpsc::Sender<String>,
-    /// The prober of each supervised backend.
     probers: HashMap<String, Arc<Prober>>,
     commands: Commands,
     /// The session's low-priority queue, for output.
     output: Option<mpsc::Sender<MessageFromDrone>>,
-    /// Held while the directories are being tidied.
+    /// Held while old backend directories and output are being removed.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
     /// Inherited backends not yet handed to the runtime. They may be running even without a guard.
@@ -184,12 +181,11 @@ impl EventLoop {
         Self { files, ..self }
     }
 
-    /// Enables or disables running commands in backends.
     pub fn with_exec(self, is_allowed: bool) -> Self {
         Self { commands: Commands::new(is_allowed.then(|| Arc::clone(&self.runtime))), ..self }
     }
 
-    /// Returns a watch on the drone's latest holdings, which the session reads.
+    /// Returns a watch on the summary of the drone's backends that the session needs.
     pub fn holdings(&self) -> watch::Receiver<Holdings> {
         self.holdings.subscribe()
     }

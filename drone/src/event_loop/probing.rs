@@ -67,7 +67,7 @@ pub(super) async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // A backend with its own network reports another scan target before it starts.
+    // Poll the port on this machine, unless a backend with its own network reports another place.
     let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {

@@ -28,7 +28,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of open commands per backend.
 const COMMANDS_MAX: usize = 64;
 /// Capacity of the channel between a command and its output buffer.
 const PIECES_MAX: usize = 4;
@@ -45,9 +44,8 @@ const END_OF_FILE: u8 = 4;
 /// The table of open commands, shared between clones.
 #[derive(Clone)]
 pub(crate) struct Commands {
-    /// `None` with `--no-exec`.
+    /// The runtime that starts commands, or `None` with `--no-exec`.
     runtime: Option<Arc<dyn Runtime>>,
-    /// The open commands, by backend id.
     known: Arc<Mutex<HashMap<String, ById>>>,
 }
 
@@ -119,7 +117,7 @@ impl Command {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        // A bulk payload does not wait for the lock, so that each command buffers at most one.
+        // A large payload fails instead of waiting for the lock, so that each command buffers at most one.
         let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
         let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
         let offset_before = input.offset;
@@ -246,7 +244,7 @@ impl Commands {
         });
     }
 
-    /// Handles a query and sends the response. The caller sends the response to an error.
+    /// Handles a query and sends its response. On an error it sends nothing, and the caller must respond.
     async fn serve(
         self,
         ExecQuery { backend, id, action, bulk, .. }: ExecQuery,

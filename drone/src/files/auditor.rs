@@ -1,13 +1,13 @@
-//! Paces the audit of a running backend's files, which runs between its save passes.
+//! Paces the audit, which searches a running backend's files between saves for changes that were missed.
 
 use std::time::{Duration, Instant};
 
-/// The audit may use 1/`SHARE` of the elapsed time.
+/// The search for missed file changes may use 1/`SHARE` of the elapsed time.
 const SHARE: u32 = 2_000;
-/// Bounds of one audit slice. Slices are short because a job may have to wait for one.
+/// Bounds on how long the audit runs at a time. They are short because a requested save may have to wait.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 const SLICE_MAX: Duration = Duration::from_millis(20);
-/// The pause after an audit has compared everything.
+/// The pause after the audit has checked all files for missed changes.
 const REST: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Auditor {

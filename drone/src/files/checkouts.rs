@@ -22,9 +22,9 @@ use tracing::warn;
 pub(super) struct Checkouts {
     copies: Arc<WorkingCopies>,
     backends: BackendsDir,
-    /// When each version was last needed. Locked during eviction.
+    /// When each version of code was last needed. Locked during eviction.
     used_at: Mutex<HashMap<CodeVersion, Instant>>,
-    /// When this process last verified each version against its listing.
+    /// When this process last checked each version's files for damage.
     checked_at: Mutex<HashMap<CodeVersion, Instant>>,
 }
 

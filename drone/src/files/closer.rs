@@ -15,12 +15,12 @@ use tracing::{debug, info, warn};
 
 /// Backoff for failed uploads. They are retried forever, since the working copy may be the only copy.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// How often an open record is polled. The home drone must notice another drone's claim quickly.
+/// How often the files record is polled, so that this drone quickly notices another that waits for the key.
 const POLL: Duration = Duration::from_secs(1);
 /// Time between checks of the store while a start waits.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the key's closer, unless one is running. Returns false if the key has a backend instead.
+/// Starts the task that makes the key's final save, unless it is running. Returns false if a backend runs.
 pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     let mut tasks = slot.tasks.lock();
     if keeper.is_watched(&slot.working_copy.lock()) {
@@ -78,7 +78,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
     }
 }
 
-/// Triggers an immediate attempt by the key's closer, and waits for the result.
+/// Triggers an immediate attempt at the key's final save, and waits for the result.
 pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Result<Vec<Save>> {
     let slot = keeper.slot(key);
     let (waiter, result) = oneshot::channel();

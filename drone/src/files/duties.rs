@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-/// Interval between runs of a duty while it has work left.
+/// Interval between runs of a maintenance task while it has work left.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Backoff between checks of an unusable store.
@@ -34,12 +34,12 @@ const DELETIONS_INTERVAL: Duration = Duration::from_secs(3_600);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Timeout for the garbage collection of one key. The next run continues the work.
 const COLLECT_MAX: Duration = Duration::from_secs(600);
-/// How long the collection of a key is postponed if its saves cannot be read.
+/// How long the garbage collection of a key is postponed if its saves cannot be read.
 const POSTPONED_MS: u64 = 24 * 3_600_000;
-/// Delay before a sync, so that a restart or small final save can finish before writeback slows the disk.
+/// Delay before a disk sync, so that a restart or small final save can finish before the disk gets busy.
 const SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// Announces the store in `condition` and starts the duties. Never blocks, so adoptions are not delayed.
+/// Adds the store to the drone's `condition` and starts maintenance. Never blocks, so no adoption waits.
 pub fn start_keeper(
     settings: FilesSettings,
     data_dir: &DataDir,
@@ -67,7 +67,7 @@ pub fn start_keeper(
     keeper
 }
 
-/// Loads the working copies on disk into slots. An unreadable copy is retried when its key is used.
+/// Registers the working copies on disk. An unreadable copy is retried when its key is used.
 fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     let mut result = Ok(());
     for dir in keeper.copies.list()? {
@@ -85,8 +85,8 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     result
 }
 
-/// Keeps closing the open records of keys without a backend. `knows_all_notes` is false if some working copy
-/// was unreadable, and so may be newer than the store.
+/// Keeps saving and closing the files of keys without a backend. `knows_all_notes` is false if some working
+/// copy was unreadable, and so may be newer than the store.
 async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -98,7 +98,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
             debug!("cannot ask for unsaved files: {failure}");
             matches!(failure, Failure::NoReply(_))
         });
-        // Drop the unreferenced slots of keys that have no working copy.
+        // Drop the unreferenced state of keys that have no working copy.
         keeper.slots.lock().retain(|_, slot| {
             Arc::strong_count(slot) > 1 || !slot.working_copy.lock().may_be_forgotten(Instant::now())
         });
@@ -106,7 +106,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     }
 }
 
-/// Asks the controller for unsaved keys and starts their closers. Returns true if more work is likely soon.
+/// Asks the controller for unsaved keys and starts their final saves. Returns true if more is likely soon.
 async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result<bool> {
     let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
     if !log.is_owner {
@@ -271,12 +271,12 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Syncs the file system and marks the notes of `slots` as synced. Blocks.
+/// Syncs the file system and marks the working copies of `slots` as synced. Blocks.
 fn sync(copies: &WorkingCopies, root: &File, slots: &[Arc<KeySlot>]) -> nix::Result<()> {
     let began = Instant::now();
     copies.sync_file_system(root).and_then(|()| *copies.syncs.lock())?;
     for slot in slots {
-        // Ignore errors: the note then stays unsynced, or its working copy is gone.
+        // Ignore errors: the working copy then stays marked as unsynced, or is gone.
         let _ = slot.change_note(|note| note.cover_by_sync(began));
     }
     Ok(())

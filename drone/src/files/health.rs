@@ -1,4 +1,4 @@
-//! Checks that the store works and belongs to this cluster. Problems go into the drone's condition.
+//! Checks that the store works and belongs to this cluster, and reports any problem to the controllers.
 
 use super::link::ControllerLink;
 use holdfast_agent::files::{Failure, Result, Tenant};
@@ -31,7 +31,7 @@ pub(super) struct StoreProblem {
 #[derive(PartialEq)]
 pub(super) enum StoreClaim {
     IfNeverOwned,
-    /// Displaces any other owner.
+    /// Claim the store even if another cluster owns it.
     TakeOver,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct StoreHealth {
     data_id: String,
     condition: watch::Sender<DroneCondition>,
     pub(super) problem: watch::Sender<Option<StoreProblem>>,
-    /// The last owner that matched this cluster, and when that read began.
+    /// The store's owner when it was last confirmed to be this cluster, and when that read began.
     confirmed: Mutex<Option<(Owner, Instant)>>,
     healing: tokio::sync::Mutex<()>,
     /// The end time and result of the last probe. Locked while a probe runs.
@@ -48,7 +48,7 @@ pub(super) struct StoreHealth {
 }
 
 impl StoreHealth {
-    /// Announces the store in the drone's condition.
+    /// Creates the checker, and adds the store's URL to the condition that the drone reports.
     pub(super) fn new(store: Store, data_id: String, condition: watch::Sender<DroneCondition>) -> Self {
         let files = FilesCondition {
             store: store.url().to_owned(),

@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 /// How long a job retries queries that get no reply.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a backend's save request waits for its saver, which starts shortly after an adoption.
+/// How long a save request waits for the backend's saving task, which starts shortly after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum time for which a save may delay a backend's readiness.
 const SAVE_AFTER_START_MAX: Duration = Duration::from_secs(30);
@@ -161,7 +161,7 @@ async fn await_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig, token: u64
     closed.and(Err(Failure::NotYet("the final save of its backend is not done")))
 }
 
-/// Returns the id of the save to build on. Reads no manifest, since these jobs must repair damaged ones.
+/// Returns the id of the key's latest save. Reads no manifest, since a restore must work on a damaged one.
 async fn head_id(keeper: &FilesKeeper, key: &KeyConfig, logged: &Logged) -> Result<Option<SaveId>> {
     if logged.is_current() {
         return Ok(logged.record.head_id());

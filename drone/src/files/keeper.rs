@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit on concurrent large final saves, and separately on large downloads. Small transfers are exempt.
 const BULK_TRANSFERS_MAX: usize = 12;
-/// Limit on concurrent jobs. Further jobs fail.
+/// Limit on concurrent jobs from the controllers. Further jobs fail.
 const JOBS_MAX: usize = 256;
 /// Limit on concurrent jobs that wait for a running backend's save.
 const SAVE_JOBS_MAX: usize = 4_096;
@@ -44,12 +44,12 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
-    /// The current session, if it accepts small saves.
+    /// The current session, if small saves can be sent inside its commit messages.
     pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
-    /// Cancelled once the working copies on disk are loaded into slots.
+    /// Cancelled, as a signal, once the working copies on disk are registered in `slots`.
     pub(super) loaded: CancellationToken,
     /// The keys whose working copies earlier drones left open, by backend id.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
@@ -91,7 +91,7 @@ pub(super) struct FilesCounters {
 }
 
 impl FilesKeeper {
-    /// Creates the keeper and announces the store in `condition`. Does no IO.
+    /// Creates the keeper, and adds the store to the `condition` that the drone reports. Does no IO.
     pub(super) fn new(
         settings: FilesSettings,
         data_dir: &DataDir,
@@ -211,7 +211,6 @@ impl FilesKeeper {
         if logged.log.verdict == Verdict::Done { Ok(logged) } else { Err(Failure::Changed) }
     }
 
-    /// Allocates the id and parameters of a save that is about to be uploaded.
     pub(super) fn new_save(
         &self,
         slot: &KeySlot,

@@ -1,7 +1,7 @@
-//! Before a take-over of the built-in store, uploads the closed copies whose saves the store has lost.
+//! Before a restored cluster takes over the built-in store, re-uploads the saves that the store has lost.
 //!
-//! The new save gets the next id after the lost one, in the same generation. It thus sorts like the lost save
-//! when the take-over chooses among all drones' saves by id. Open copies are saved after the take-over.
+//! Each comes from a closed working copy, and gets the id after the lost save's, in the same generation. It
+//! thus sorts like the lost one when the cluster picks the latest save by id. Open copies are saved later.
 
 use super::exclusions;
 use super::keeper::FilesKeeper;
@@ -62,7 +62,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     let id = slot.working_copy.lock().name_save(base.generation, Some(base), 0);
     let new = NewSave {
         id,
-        // Not `End`, which would claim that no other drone has later writes of this generation.
+        // The kind is not `End`, which would claim that no other drone has later writes of this generation.
         kind: SaveKind::Import,
         parent,
         donor: None,

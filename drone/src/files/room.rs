@@ -19,7 +19,7 @@ const IDLE_POLL: Duration = Duration::from_secs(2);
 /// Minimum intervals between eviction attempts, and between updates of the announced free space.
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Limit on concurrent measurements of directories, for limit checks and separately for growth rounds.
+/// Limit on concurrent measurements of directories, for size limits and separately for a filling disk.
 const MEASURES_MAX: usize = 8;
 /// Cooldown before a key that filled the disk may restart, unless space has been freed.
 const FILLER_PAUSE: Duration = Duration::from_secs(20);
@@ -40,7 +40,7 @@ impl FilesKeeper {
         blocking(move || copies.space()).await
     }
 
-    /// Returns the evictable working copies. A disowned store may have been emptied, so then there are none.
+    /// Returns the evictable working copies: none if the store is not ours, as it may have been emptied.
     fn caches(&self) -> Vec<Arc<KeySlot>> {
         let are_caches = !self.health.is_disowned();
         self.slots_where(|copy| are_caches && copy.may_be_evicted())
@@ -62,7 +62,7 @@ impl FilesKeeper {
         let copies = Arc::clone(&self.copies);
         blocking(move || {
             slots.sort_by_cached_key(|slot| slot.dir.join(NOTE).metadata().and_then(|it| it.modified()).ok());
-            // One undeletable copy must not block eviction. The regular purge logs the error.
+            // One undeletable copy must not block eviction. The periodic cleanup logs the error.
             let _ = copies.purge();
             for slot in slots {
                 if copies.space()?.is_short(more) && slot.evict().unwrap_or(false) {
@@ -195,7 +195,7 @@ pub(super) async fn keep_room(keeper: Arc<FilesKeeper>) {
 
 async fn evict(keeper: Arc<FilesKeeper>) {
     let has_caches = !keeper.caches().is_empty();
-    // Back off without logging: the regular purge hits the same disk error and logs it.
+    // Back off without logging: the periodic cleanup hits the same disk error and logs it.
     if !has_caches || keeper.make_room(Usage::default()).await.is_err() {
         sleep(EVICT_INTERVAL).await;
     }

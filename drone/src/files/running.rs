@@ -1,4 +1,4 @@
-//! Carries out a [`Saver`]'s effects: scans the working copy, stops the backend, captures and uploads.
+//! Carries out a [`Saver`]'s effects: scans the working copy, pauses the backend, captures and uploads.
 
 use super::auditor::Auditor;
 use super::health::OWNER_AGE_MAX;
@@ -74,9 +74,9 @@ pub(super) struct SaverTask {
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
     /// The requests that the current save pass will answer.
     waiters: Vec<SaveWaiter>,
-    /// Marks the pass as awaited while `waiters` is not empty.
+    /// Marks the save pass as one that requests wait for, while `waiters` is not empty.
     awaited: Option<Awaited>,
-    /// The manifest of the current pass, if it is to be sent with its commit.
+    /// The manifest of the current save, if it is small enough to be sent with its commit.
     unsent: Option<Vec<u8>>,
     files: LiveFiles,
     auditor: Auditor,
@@ -90,7 +90,7 @@ pub(super) struct SaverStart {
 }
 
 impl SaverTask {
-    /// Returns `None` unless the working copy is open.
+    /// Creates the saver of a running backend, or returns `None` unless the working copy is open.
     pub(super) fn new(worker: KeyWorker, files: LiveFiles, start: SaverStart) -> Option<Self> {
         let slot = &worker.permit.slot;
         let note = slot.note()?;
@@ -210,7 +210,7 @@ impl SaverTask {
         SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
         let KeyWorker { keeper, permit: KeyPermit { slot, .. } } = &self.worker;
-        // Check a failing store first, so that a pass costs a probe instead of a pause of the backend.
+        // Check a failing store first, so that a futile save costs a test write instead of a backend's pause.
         keeper.health.heal(&tenant).await?;
         // Always recheck a `file:` store's owner: it is cheap, and the directory may have been remounted.
         let age_max =

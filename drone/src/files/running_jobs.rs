@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
-/// The result of the first successful attempt at a job.
 type JobSuccess = OnceCell<Vec<Save>>;
 
 /// The running jobs that write to the store. Their number is bounded by the job permits.
@@ -30,7 +29,7 @@ impl RunningJobs {
                 let saves = success.get_or_try_init(|| attempt).await?;
                 Ok(saves.clone())
             }
-            // These jobs are never joined, since they must see changes made after an earlier one began.
+            // These jobs never share a result, since they must see changes made after an earlier one began.
             FilesJob::Look { .. }
             | FilesJob::Save { .. }
             | FilesJob::History { .. }

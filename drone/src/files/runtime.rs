@@ -111,7 +111,7 @@ impl FilesCare {
     }
 }
 
-/// Marks a slot as used by a backend. Creating it aborts the closer, and dropping it starts the final save.
+/// Marks a key's files as used by a backend. Creating it aborts any final save, and dropping it starts one.
 struct SlotUse {
     keeper: Arc<FilesKeeper>,
     slot: Arc<KeySlot>,
@@ -122,7 +122,7 @@ impl SlotUse {
         let mut tasks = slot.tasks.lock();
         slot.working_copy.lock().backends += 1;
         tasks.waiters.clear();
-        // The start then waits for the key's permit, which the aborted closer releases.
+        // The start then waits for access to the working copy, which the aborted task releases.
         tasks.closer.take().inspect(|closer| closer.abort());
         drop(tasks);
         Self { keeper, slot }
@@ -192,7 +192,7 @@ impl WithFiles {
             None => return tell(&observations, Observation::Gone).await,
         };
         slot.working_copy.lock().lend();
-        // `files` holds the permit until the slot is updated, so no successor's state is overwritten.
+        // `files` locks the working copy until `take_back`, so no later backend's state is overwritten.
         spec.files = Some(files.clone());
         let run = |sender| run_throttled(self.inner, self.clock, spec, desired, sender).boxed();
         let is_gone = ends_gone(run, async { Some(care) }, &observations).await;
@@ -218,7 +218,7 @@ async fn while_loading<T>(
     }
 }
 
-/// Prepares the working copy. Returns its directory and its saver, which both hold the key's permit.
+/// Prepares the working copy. Returns its directory and its saver, which both keep the copy locked.
 async fn prepare(
     keeper: &Arc<FilesKeeper>,
     slot: &Arc<KeySlot>,

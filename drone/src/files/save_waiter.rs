@@ -15,7 +15,6 @@ pub(super) enum SaveWaiter {
     Job(SaveJob),
 }
 
-/// A controller's `FilesJob::Save`.
 pub(super) struct SaveJob {
     session: Arc<FilesSession>,
     /// The job's id, or `None` once the controller has the result.

@@ -41,7 +41,6 @@ impl StoreVariables {
     }
 }
 
-/// The settings from the `--files-*` flags.
 pub struct FilesSettings {
     pub(super) store: Store,
     pub(super) keep_ms: u64,

@@ -28,8 +28,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     spawn_blocking(move || (work(), permit).0).await?
 }
 
-/// Captures and uploads a running backend's files. The task needs no permit, because a capture verifies
-/// whatever it reads after the backend has resumed.
+/// The task that captures and uploads a running backend's files. It needs no lock on the working copy,
+/// because a capture verifies whatever it reads after the backend has resumed.
 pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<CapturedSave>>>;
 
 pub(super) struct CapturedSave {
@@ -38,7 +38,7 @@ pub(super) struct CapturedSave {
     pub(super) unsent: Option<Vec<u8>>,
 }
 
-/// The queue to the saver of the backend that holds `token`. The job permits bound its length.
+/// The queue of save requests for the backend that holds `token`. The limits on jobs bound its length.
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
@@ -50,7 +50,7 @@ pub(super) struct SaverQueue {
 pub(super) struct SlotTasks {
     /// The task that compares the working copy with its record, and saves it.
     pub(super) closer: Option<AbortHandle>,
-    /// The jobs that wait for the closer's next attempt.
+    /// The jobs that wait for the next attempt at the key's final save.
     pub(super) waiters: Vec<oneshot::Sender<JobResult>>,
     pub(super) saver: Option<SaverQueue>,
 }
@@ -66,23 +66,23 @@ pub(super) struct LastUsage {
 pub(super) struct KeySlot {
     pub(super) key: KeyConfig,
     pub(super) dir: PathBuf,
-    /// Lock this before `working_copy`, so that the closer never starts or exits based on stale state.
+    /// The key's tasks. Lock this before `working_copy`, so that none starts or exits based on stale state.
     pub(super) tasks: Mutex<SlotTasks>,
     pub(super) working_copy: Mutex<WorkingCopy>,
-    /// Wakes the closer from its pause.
+    /// Wakes the task that retries the key's final save.
     pub(super) asked: Notify,
     /// The running backend's upload task. Only the holder of the key's permit locks this.
     pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
     /// The last backend's change tracker, kept until the final save has checked it. Dropping it blocks.
     pub(super) live: Mutex<Option<LiveFiles>>,
     pub(super) last_usage: Mutex<LastUsage>,
-    /// See [`crate::runtime::FilesDir::downloaded`].
+    /// The save that was downloaded, if no backend has had the working copy since.
     pub(super) downloaded: Mutex<Option<Save>>,
     /// Write-locked while the backend is paused, since the pause would miss a command started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
     permit: Arc<tokio::sync::Mutex<()>>,
-    /// Held while moving the working copy or accessing its note, since syncs update notes without the permit.
+    /// Held while moving the working copy or accessing its metadata, which syncs update at any time.
     writing: Mutex<()>,
 }
 
@@ -146,14 +146,14 @@ impl KeySlot {
         Some(joined.unwrap_or_else(|error| Err(Failure::Other(format!("the upload has failed: {error}")))))
     }
 
-    /// Waits for any upload that the previous backend left running, and counts it as a setback.
+    /// Waits for any upload that the previous backend left running, and counts it as an interrupted save.
     pub(super) async fn join_earlier_upload(&self) {
         if self.join_upload().await.is_some() {
             self.working_copy.lock().backlog.setbacks += 1;
         }
     }
 
-    /// Rereads the note, since the operator may have deleted or replaced the working copy. Blocks.
+    /// Rereads the working copy's metadata, since the operator may have deleted or replaced the copy. Blocks.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _writing = self.writing.lock();
         let found = self.copies.examine(&self.dir, OtherStore::SetAside)?;
@@ -164,7 +164,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Applies `change` to the note and writes it durably, unless `change` returns false. Blocks.
+    /// Applies `change` to the working copy's metadata and syncs that, unless `change` returns false. Blocks.
     pub(super) fn change_note(&self, change: impl FnOnce(&mut WorkingCopyMeta) -> bool) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
@@ -181,7 +181,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Writes `save` as the note's base, without fsync. Blocks.
+    /// Records in the working copy's metadata that it is based on `save`, without fsync. Blocks.
     pub(super) fn note_commit(&self, save: SaveId) -> io::Result<()> {
         let _writing = self.writing.lock();
         let mut note = self.note().ok_or(io::ErrorKind::NotFound)?;
@@ -191,7 +191,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Returns true if the note on disk is older than the cached one, as after restoring a backup. Blocks.
+    /// Returns true if the copy's metadata on disk is older than in memory, as after a restore. Blocks.
     pub(super) fn has_earlier_note(&self) -> bool {
         let notes = read_note(&self.dir).ok().flatten().zip(self.note());
         notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)

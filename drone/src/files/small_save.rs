@@ -1,5 +1,4 @@
-//! The fast path for small saves to the built-in store: one query uploads the save, commits it and completes
-//! the jobs that wait for it.
+//! The fast path for small saves to the built-in store: one query uploads, commits and answers waiting jobs.
 //!
 //! On failure the save falls back to a normal upload, which alone handles a full, slow or damaged store.
 
@@ -30,8 +29,7 @@ pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
     }
 }
 
-/// Carries out a [`FilesEffect::Commit`] for a save that is not uploaded yet. `waiters` are the requests of
-/// the pass that captured it.
+/// Carries out a [`FilesEffect::Commit`] for a save that is not uploaded yet, and that `waiters` wait for.
 pub(super) async fn commit_small_save(
     worker: &KeyWorker,
     parent: Option<SaveId>,

@@ -13,7 +13,6 @@ use tracing::{debug, warn};
 
 const FAILURE_PAUSE: Duration = Duration::from_secs(2);
 
-/// The disk space accounting that all keys share.
 #[derive(Default)]
 pub(super) struct Room {
     pub(super) trend: Mutex<DiskTrend>,

@@ -20,7 +20,7 @@ use std::{fs, io};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// Timeout for reading a record, after which the working copy is uploaded without a controller.
+/// Timeout for reading a key's files record, after which the working copy is uploaded without a controller.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
 /// Carries out effects on one key's working copy, holding the key's permit while it exists.
@@ -130,7 +130,7 @@ impl KeyWorker {
         Ok(FilesEvent::Done)
     }
 
-    /// Adopts the unsaved files of a key that has moved to this store, before a refresh sets them aside.
+    /// Reassigns an unsaved working copy to this store if its key has moved here, before it is set aside.
     async fn follow_move(&self) -> Result<()> {
         let Self { keeper, permit } = self;
         if permit.slot.working_copy.lock().note.is_some() {
@@ -216,7 +216,7 @@ impl KeyWorker {
         let exclude = permit.on_disk(exclusions::read).await?;
         let progress = Progress::default();
         match keeper.health.transfer(&progress, store.is_newer_than(head, &dir, &exclude, &progress)).await {
-            // If the head is damaged, keep the working copy, which may be all that is left of it.
+            // If the last save is damaged, keep the working copy, which may be all that is left of the files.
             Err(failure) if failure.is_damage() => Ok(false),
             Ok(true) => {
                 let key = &permit.slot.key;
@@ -252,7 +252,7 @@ impl KeyWorker {
         result
     }
 
-    /// Waits for the namespace's share of bulk transfers, if `size` is large enough to count as bulk.
+    /// Waits for one of the namespace's slots for large transfers, if `size` exceeds [`BULK_BYTES`].
     async fn bulk_share(&self, shares: &Shares, size: Usage) -> Option<Share> {
         if size.bytes > BULK_BYTES {
             Some(shares.acquire(&self.permit.slot.key.namespace, 1).await)

@@ -10,7 +10,7 @@
 //!   DIR/files/unsaved/<hash>-<time>/  a working copy that was set aside for the operator
 //! ```
 //!
-//! A working copy enters and leaves `copies` by one rename, so a note never sits beside incomplete files.
+//! A working copy enters and leaves `copies` by one rename, so its metadata never describes incomplete files.
 
 use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
@@ -40,7 +40,7 @@ const UNSAVED: &str = "unsaved";
 const KEY: &str = "key";
 pub(super) const NOTE: &str = "note";
 pub(super) const DATA: &str = "data";
-/// The size of a note: one sector, which a disk writes atomically.
+/// The size of a working copy's metadata file: one sector, which a disk writes atomically.
 const NOTE_BYTES: usize = 512;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 
@@ -60,7 +60,7 @@ fn encode(note: &WorkingCopyMeta) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Overwrites the note in `dir`, and returns its file, which is not synced yet.
+/// Overwrites the working copy's metadata file in `dir`, and returns that file, which is not synced yet.
 pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<File> {
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
@@ -71,7 +71,7 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// Returns when the note in `dir` last got a new base or generation. Restored files have a later ctime.
+/// Returns when the copy's metadata last named a new save or generation. Restored files have a later ctime.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }
@@ -220,7 +220,7 @@ impl WorkingCopies {
         write_synced(path, &serde_json::to_vec(&owner)?)
     }
 
-    /// Starts a new working copy. Syncs its key and note, so that a power loss cannot get it set aside.
+    /// Starts a new working copy. Syncs its metadata files, so that a power loss cannot get it set aside.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;

@@ -77,7 +77,7 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
     let pid = stream.peer_cred()?.pid().ok_or_else(|| io::Error::other("it has no process number"))?;
-    // Open the pidfd before reading the greeting, which then proves that the pid was not reused.
+    // Open the pidfd first: the guard's greeting then proves that its pid had not been reused.
     let process = ProcessHandle::new(pid)?;
     let (reader, writer) = stream.into_split();
     let mut reader = BufReader::new(reader);

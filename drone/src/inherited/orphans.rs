@@ -27,7 +27,7 @@ pub async fn reap_forever() {
     }
 }
 
-/// Reaps the first exited child, unless it is a guard. That blocks the rest until its own task reaps it.
+/// Reaps the first exited child, unless it is a guard, which hides the others until its own task reaps it.
 fn reap_one() -> bool {
     let guards = guards();
     // SAFETY: all zeros are a valid `siginfo_t`, whose pid stays 0 if no child has exited or the call fails.

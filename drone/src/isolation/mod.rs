@@ -121,7 +121,7 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Fail or wait only if no backend may be running, since delaying their renewals would kill them.
+        // Fail or wait only if no backend may be running, since a delayed renewal would kill it.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -171,7 +171,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // List the existing attachments before any new start can add one.
+        // List the backends that are already linked to the network before any new start can add one.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;

@@ -49,7 +49,7 @@ impl Survivors {
         self.router.as_ref().map(OwnedFd::try_clone).transpose()
     }
 
-    /// Holds each attachment in `found` until its backend's guard exits, and releases those without a guard.
+    /// Keeps each network link in `found` until its backend's guard exits. Releases those without a guard.
     pub(super) async fn keep_attached(self, found: Vec<Attached>) {
         let mut unclaimed: HashMap<u16, Attached> =
             found.into_iter().map(|it| (it.attachment.address.port(), it)).collect();
@@ -67,7 +67,7 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // Guards without a journal may own any unclaimed attachment, so wait for all of them.
+        // Guards without a journal may own any unclaimed network link, so wait for all of them.
         for guard in without_journal {
             let _ = guard.ended().await;
         }

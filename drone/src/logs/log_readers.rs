@@ -49,7 +49,6 @@ impl LogReaders {
         self.tasks.insert(request.id, task.abort_handle());
     }
 
-    /// Cancels all readers when the session ends.
     pub fn end_all(&mut self) {
         for (_, task) in self.tasks.drain() {
             task.abort();

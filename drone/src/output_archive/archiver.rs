@@ -22,11 +22,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::warn;
 
 const PASS_INTERVAL: Duration = Duration::from_secs(60);
-/// Capacity of the queue of ended backends. The next pass picks up any overflow.
+/// Capacity of the queue of ended backends. The next periodic scan picks up any overflow.
 const QUEUED_MAX: usize = 65_536;
 /// Timeout for reading one backend's output from the container engine.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a running backend's marker is touched. Only the marker dates a container's end by power loss.
+/// How often a running backend's marker file is touched. Only that dates a container's end by power loss.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the task and returns its queue of ended backends' ids. Dropping the sender stops the task.
@@ -123,7 +123,7 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Date the end by file times, since the drone's downtime may outlast the record of a key's deletion.
+        // Date the end by file times, or the output could outlive the record that its key was deleted.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let ended_at = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max();
         let header = ArchiveHeader { backend, provenance: *provenance };
@@ -138,7 +138,7 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
     fs::remove_file(dir.join(UNARCHIVED))
 }
 
-/// Returns the ended backends that are not archived yet, and touches the markers of running ones.
+/// Returns the ended backends that are not archived yet, and touches the marker files of running ones.
 fn find_unarchived(dirs: &BackendsDir) -> io::Result<Vec<String>> {
     let mut ended = Vec::new();
     for dir in entries(dirs.path())? {

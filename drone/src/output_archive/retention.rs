@@ -15,7 +15,7 @@ pub(super) struct ArchivedFile {
     pub(super) age: Duration,
 }
 
-/// Sorts `files` by their number and then by age, and replaces each number with the cumulative size.
+/// Sorts `(rank, file)` pairs by rank and then by age, and replaces each rank with the cumulative size.
 fn with_running_totals(mut files: Vec<(u64, ArchivedFile)>) -> Vec<(u64, ArchivedFile)> {
     files.sort_by_key(|(number, file)| (*number, file.age));
     let mut total = 0;

@@ -1,7 +1,6 @@
 //! Polls backends' TCP connections in the kernel's tables. [`crate::probes::usage`] decides which count.
 //!
-//! A connection that opens and closes between two polls is seen only if the backend closed it first, which
-//! leaves a `TIME_WAIT` entry.
+//! A connection that opens and closes between polls is seen only in `TIME_WAIT`, if the backend closed first.
 //!
 //! For a container, the tables of its own network namespace (`/proc/{pid}/net`) are read, by its inner port,
 //! since remote clients arrive by NAT and are not in the host's tables. Connections that a proxy inside the
@@ -25,7 +24,7 @@ use std::time::{Duration, Instant};
 use tracing::debug;
 
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Scan time per poll, after which backends that were recently in use are skipped.
+/// Time budget for reading TCP tables in one poll. Beyond it, recently used backends are assumed to be busy.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
 /// A connection that was closed this recently may have fallen between two polls of a draining backend.
 const BETWEEN_POLLS_MS: u64 = 100;
@@ -133,7 +132,7 @@ fn add(
             && let Some(sockets) = sockets.get_mut(&port)
         {
             sockets.push(match socket {
-                // Mix in the acknowledged bytes, since a small write is acked too fast to show up as queued.
+                // Add the acked bytes to the id, since a small write is acked too fast to show as queued.
                 Socket::Stalled(id) => Socket::Stalled(id.wrapping_add(bytes_acked(&line).unwrap_or(0))),
                 other => other,
             });
@@ -180,14 +179,13 @@ impl Counters {
     }
 }
 
-/// A backend whose connections are polled.
 #[derive(Debug)]
 pub struct Polled {
     token: u64,
     target: ScanTarget,
     /// The drone's own liveness probes of this backend.
     pub probes: ProbeLog,
-    /// The counters before the last scan, not counting probes, and that scan's result.
+    /// The TCP counters before the last scan of the tables, not counting probes, and that scan's result.
     last: Mutex<(Option<Counters>, Usage)>,
 }
 
@@ -219,7 +217,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
-        // Use the counters only for a private namespace. The host's change constantly.
+        // Use the TCP counters only for a private network namespace. The host's change constantly.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read

@@ -14,12 +14,11 @@ const HTTP: &[u8; 5] = b"HTTP/";
 /// Length of a response's first line up to the end of its status code: `HTTP/1.1 200`.
 const STATUS_BYTES: usize = 12;
 
-/// The set of headers that a probe sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeStyle<'a> {
-    /// `Host` is the backend's address.
+    /// The probe sends the backend's address as `Host`.
     Direct,
-    /// The headers that a proxy adds to an anonymous visitor's request.
+    /// The probe sends the headers that a proxy adds to an anonymous visitor's request.
     Visitor { scheme: &'a str, host: &'a str },
 }
 
@@ -65,7 +64,7 @@ impl Prober {
         Self { backend, address, options, last: Mutex::default() }
     }
 
-    /// Returns the styles to try in turn while the backend rejects the host name. Never empty.
+    /// Returns the sets of headers to try in turn while the backend rejects the host name. Never empty.
     pub fn styles(&self) -> Vec<ProbeStyle<'_>> {
         let origins = self.options.visitor_origins.iter().filter_map(|origin| origin.split_once("://"));
         let mut styles: Vec<_> = origins.map(|(scheme, host)| ProbeStyle::Visitor { scheme, host }).collect();

@@ -154,7 +154,7 @@ async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration)
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
 
-/// Builds the observation for [`NeverReady::OnlyErrors`].
+/// Builds the observation for a backend that answers its readiness probes only with errors.
 pub fn only_errors(prober: &Prober) -> Observation {
     let seconds = ERRORS_WAIT.as_secs();
     let last = prober.last().map(|last| last.text).unwrap_or_default();

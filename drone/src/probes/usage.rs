@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// How long a stalled connection counts as use. A departed client looks the same as a waiting one.
 const STALLED_MAX: Duration = Duration::from_secs(60);
-/// How long a scan that found connections is reused. The counters do not show every change.
+/// How long a scan that found connections is reused, since the kernel's TCP counters miss some changes.
 const REUSE_MAX: Duration = Duration::from_secs(30);
 /// A connection closed within this time before a scan shows that the backend is in use.
 const JUST_CLOSED_MS: u64 = 2_000;
@@ -36,7 +36,6 @@ pub enum Socket {
     },
 }
 
-/// The connection of a liveness probe.
 #[derive(Debug, Clone, Copy)]
 pub struct Probe {
     /// The time just before the drone connected.
@@ -91,18 +90,17 @@ fn take(probes: &mut Vec<&Probe>, fits: impl Fn(&Probe) -> bool) -> bool {
 /// One backend's connection state, carried from scan to scan.
 #[derive(Debug, Default)]
 pub struct Usage {
-    /// When the last scan began.
+    /// When the last scan of the kernel's TCP tables began.
     pub scanned_at: Option<Instant>,
     /// When each socket of the last scan was first seen, or `None` for a stalled socket left by a probe.
     first_seen: HashMap<u64, Option<Instant>>,
-    /// The activity that the last scan found.
     seen: PortActivity,
-    /// When to scan again even if the counters show no change.
+    /// When to scan the TCP tables again even if the TCP counters show no change.
     rescan_at: Option<Instant>,
 }
 
 impl Usage {
-    /// Reuses the last scan when the counters show no change. Returns `None` if a scan is due anyway.
+    /// Reuses the last scan when the TCP counters show no change. Returns `None` if a scan is due anyway.
     pub fn unchanged(&self, now: Instant) -> Option<PortActivity> {
         self.rescan_at
             .is_none_or(|at| now < at)

@@ -80,7 +80,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         None
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
-    // The cluster id matters only with backends, which a drone kills when it reaches another cluster.
+    // The cluster id matters only if backends run, since a drone kills them on reaching another cluster.
     let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
@@ -195,7 +195,7 @@ async fn check_isolate_backends(config: &Config, data_id: &str) -> Result<(), St
 
 fn check_mount_base(config: &Config, data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {
     examine_mount_base(&mut config.clone(), data_dir, MOUNT_BASE_WAIT)?;
-    // Check only a newly set base, which catches typos without letting a storage outage block a reload.
+    // Check only a changed `--mount-base`, so that typos are caught but a storage outage blocks no reload.
     let is_new = |base: &&Path| last.is_none_or(|last| last.mount_base.as_deref() != Some(*base));
     let Some(base) = config.mount_base.as_deref().filter(is_new) else { return Ok(()) };
     mount_base::examine(base, MOUNT_BASE_WAIT)

@@ -24,8 +24,8 @@ const CHOOSE_USER: &str = "this drone's backends run as root, and may fail as an
     version's default. Set HOLDFAST_BACKEND_USER=holdfast-backend and give that user the files under \
     --mount-base, or keep backends as they are with HOLDFAST_BACKEND_USER=root";
 
-/// Fills in both flags, given the settings of the previous drone. Returns the choices that the operator still
-/// has to make. Afterwards, `backend_user` is `None` if the drone forces no user.
+/// Fills in `--isolate-backends` and `--backend-user`, given the previous drone's settings. Returns the
+/// choices that the operator still has to make. Afterwards, `backend_user` is `None` if no user is forced.
 pub fn apply(config: &mut Config, last: Option<&LastSettings>) -> Vec<&'static str> {
     let keeps_old = last.is_some_and(|last| !last.has_safe_defaults);
     let user = USERS.into_iter().find(|user| Credentials::find(user).is_ok()).unwrap_or(NOBODY_ID);

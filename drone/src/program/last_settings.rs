@@ -20,7 +20,7 @@ const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The contents of `DIR/settings`. New fields need `#[serde(default)]`, and none may hold a secret.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastSettings {
-    /// Distinguishes the running drone's file from a stale one.
+    /// The drone's process id, which distinguishes the running drone's file from a stale one.
     pid: u32,
     pub name: Option<String>,
     pub cluster: String,

@@ -62,7 +62,6 @@ pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline
 const NAME_DIGITS: usize = 12;
 pub const EXIT_USAGE: u8 = 2;
 
-/// Runs a drone until it is stopped by a signal or fails.
 pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
     try_run(config, store_variables, clock).unwrap_or_else(|problem| {
         holdfast_logging::line(&format!("holdfast-drone: {problem}"));
@@ -72,7 +71,7 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
 
 /// Like [`run`], but returns an unusable setting as an error message.
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
-    // Check only at the first start. Later the drone must adopt backends even on a full or read-only disk.
+    // Check only a new directory. Later the drone must adopt backends even on a full or read-only disk.
     if !config.data_dir.join("backends").exists() {
         check_directory(&config.data_dir, &[DirectoryUse::Drone])
             .map_err(|error| format!("--data-dir is not usable: {error}"))?;
@@ -324,7 +323,7 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // Scan for earlier guards only if the data id was kept, since spawns are never resent to a new one.
+    // Scan for earlier guards only if the directory kept its id, since no spawn is resent to a new id.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -449,7 +448,6 @@ async fn run_on(
     Ok(result.map(drop)?)
 }
 
-/// Forwards SIGTERM, SIGINT and SIGHUP to the event loop.
 fn pass_on_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;

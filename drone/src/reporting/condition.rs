@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Minimum interval between attempts of a check, when failed starts trigger them early.
+/// Minimum interval between runs of a health check, when failed backend starts trigger it early.
 const INTERVAL_MIN: Duration = Duration::from_millis(500);
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
 /// The number of consecutive equal results needed to clear or replace a reported problem.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// Memory counts as short below this percentage of available memory, until twice as much is available.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Stalls count only below this available percentage, since a backend at its own limit also causes them.
+/// Memory stalls count only with less than this percentage free, since a backend at its own limit stalls too.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
 /// Memory counts as short once all tasks stalled for this percentage of the last minute, until that halves.
 const STALLED_PERCENT_MAX: f64 = 40.0;
@@ -18,7 +18,6 @@ pub struct MemoryPool {
 }
 
 impl MemoryPool {
-    /// Returns the pool's size in bytes, if it can be read.
     pub fn bytes(&self) -> Option<u64> {
         self.cgroups.iter().filter_map(|dir| cgroup_limit(dir)).chain(machine_bytes()).min()
     }

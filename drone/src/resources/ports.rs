@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// The ports to choose from. A chosen port is unbound until its backend listens, so the range avoids the
 /// kernel's ephemeral ports (32768 to 60999 by default) and Kubernetes' node ports (from 30000).
 const PREFERRED: Range<u16> = 20_000..30_000;
-/// Attempts per phase: first at ports past their cooldown, then at any free port. Then the kernel picks.
+/// Ports to try, first among those past their cooldown and then among all free ones, before the kernel picks.
 const PREFERRED_ATTEMPTS_MAX: u32 = 100;
 /// Attempts at a kernel-chosen port. The kernel may offer a port that a backend has not bound yet.
 const ATTEMPTS_MAX: u32 = 100;
@@ -55,9 +55,9 @@ pub(crate) fn wildcard_like(ip: IpAddr) -> IpAddr {
 
 #[derive(Debug)]
 enum Owner {
-    /// A backend that has not ended.
+    /// The port belongs to a backend that has not ended.
     Backend { _claim: Option<UnixDatagram> },
-    /// A backend that ended at this time, and the cooldown that its own ttl requires.
+    /// The port's backend ended at this time, and its key's ttl requires this cooldown before reuse.
     Ended(Instant, Duration),
 }
 
@@ -97,7 +97,6 @@ impl Ports {
         }
     }
 
-    /// Allocates a free port, and returns the backend's address.
     pub fn take(&mut self) -> io::Result<SocketAddr> {
         for attempt in 0..2 * PREFERRED_ATTEMPTS_MAX {
             let within = if attempt < PREFERRED_ATTEMPTS_MAX { self.reuse_after } else { Duration::ZERO };
@@ -138,7 +137,7 @@ impl Ports {
 
     /// Marks the port of an inherited backend as in use.
     pub fn keep(&mut self, address: SocketAddr) {
-        // Ignore a failed claim: an exiting drone may still hold it, and the backend is listening anyway.
+        // Ignore a failed reservation: an exiting drone may still hold it, and the backend listens anyway.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
@@ -149,7 +148,7 @@ impl Ports {
         self.rest(address, own);
     }
 
-    /// Delays the reuse of a former backend's port. Never evicts an owner or shortens a cooldown.
+    /// Delays the reuse of a former backend's port, unless another backend has it. Never shortens a cooldown.
     pub(crate) fn rest(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
         self.rest_for(address.port(), rest);

@@ -106,7 +106,6 @@ impl CommandLink {
     }
 }
 
-/// Builds the error for a guard's refusal of [`CommandOrder::Kill`].
 pub(super) fn not_killed(why: &str) -> io::Error {
     io::Error::other(format!("it could not be killed, and may still be running: {why}"))
 }

@@ -61,9 +61,9 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
 /// The unidentifiable processes that a later drone must wait for. The guard itself is detected by its lock.
 pub(super) enum Suspects {
     All,
-    /// Only the PID namespace's init, which exits last. Holds its start time, if that was recorded.
+    /// Wait only for the PID namespace's init process, which exits last. Holds its start time, if recorded.
     Init(Option<u64>),
-    /// No process, since a container is found by its cgroup.
+    /// Wait for no process, since a container is found by its cgroup.
     None,
 }
 

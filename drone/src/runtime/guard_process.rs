@@ -16,9 +16,9 @@ use tokio::net::unix::pipe;
 use tokio::task::spawn_blocking;
 
 pub(super) enum GuardProcess {
-    /// Started by this drone.
+    /// This drone started the guard.
     Child(ProcessHandle),
-    /// Started by an earlier drone.
+    /// An earlier drone started the guard.
     Adopted(ProcessHandle),
 }
 
@@ -41,14 +41,12 @@ pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Res
     opened.await.map_err(io::Error::other)?
 }
 
-/// A guard's process and the streams to and from it.
 pub(super) struct Guard {
     pub(super) process: GuardProcess,
     /// Set if the guard is this drone's child. Dropping it reaps the guard.
     pub(super) known: Option<KnownGuard>,
     /// The stream for updates, or `None` once the guard has stopped reading.
     pub(super) input: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    /// The stream of the guard's reports.
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
     /// The first line to send, which arms the guard.
     pub(super) arm_line: Vec<u8>,

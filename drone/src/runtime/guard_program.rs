@@ -32,7 +32,7 @@ pub(crate) struct GuardProgram {
     file: File,
     /// A path to `file` that is valid in this process and its forks.
     path: CString,
-    /// The file's stamp when its version was checked.
+    /// The file's size, mtime, owner and mode when its version was checked.
     stamp: Stamp,
 }
 

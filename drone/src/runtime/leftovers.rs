@@ -30,7 +30,7 @@ pub(super) const HUNT_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits concurrent process scans, since reading a hung process's environment blocks a thread.
 static LOOKS: Semaphore = Semaphore::const_new(8);
 
-/// Distinguishes leftovers from this process's other children: guards, and those that predate the drone.
+/// Distinguishes a dead guard's processes from the drone's other children: guards, and those that predate it.
 #[derive(Debug, Clone)]
 pub(super) struct Family {
     own_pid: i32,
@@ -85,8 +85,8 @@ impl Family {
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes with `backend`'s mark in their environment, and unmarked orphans, except those
-    /// older than `since`, the guard's start. Returns true if it found any. After an error more may be left.
+    /// Kills the processes whose environment names `backend`, and orphans that name none, except those older
+    /// than `since`, the guard's start. Returns true if it found any. After an error more may be left.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
@@ -206,7 +206,7 @@ fn split(
     (fitting, unseen)
 }
 
-/// Kills a backend's guard and marked processes, until none is left and the guard's log is unlocked.
+/// Kills a backend's guard and processes, until none is found and the guard's log is unlocked.
 pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
     let (id, mark) = (backend.clone(), dirs.mark(&backend));
     let look = move || {

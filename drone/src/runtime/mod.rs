@@ -52,11 +52,10 @@ pub struct BackendSpec {
     pub static_token: Option<String>,
     /// The secret that proxies and probes send to the backend in `x-verified-proxy-secret`.
     pub proxy_secret: Option<String>,
-    /// The address on which the backend must listen.
     pub address: SocketAddr,
     /// The template's rules for outgoing connections, if any.
     pub egress: Option<Egress>,
-    /// Set if the backend needs its key's files before it can start.
+    /// The settings of the key's files, if the backend needs them before it can start.
     pub files_config: Option<FilesConfig>,
     /// The key's working copy, once it is prepared.
     pub files: Option<FilesDir>,
@@ -93,8 +92,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. Root gets
-    /// all entries only after an archive import, since it may have chosen other owners on purpose.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
+    /// all entries change only after an archive import, since root may have set other owners on purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -104,7 +103,7 @@ impl FilesDir {
                 let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
                 give(&files.path, user.uid(), user.gid())
             });
-            // Hold the permit until here, so that a save waits for this work even if the start is cancelled.
+            // Keep the working copy locked until here, so that a save waits even if the start is cancelled.
             drop(files);
             given
         });

@@ -35,7 +35,7 @@ const FIELD: &str = "executable.mount";
 const PATH_BYTES_MAX: usize = 1_024;
 /// Maximum length of a key's or namespace's directory name. File systems allow 255 bytes.
 const NAME_BYTES_MAX: usize = 200;
-/// The readable prefix of an overlong name that is kept beside its hash.
+/// How much of an overlong name is kept, for readability, beside its hash.
 const NAME_BYTES_KEPT: usize = 64;
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
 /// Timeout for operations on the file system of `--mount-base`.
@@ -44,7 +44,6 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Limits the threads that block on `--mount-base`, so that a hung mount leaves threads for the drone's disk.
 static THREADS: Semaphore = Semaphore::const_new(16);
 
-/// The parsed value of `executable.mount`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MountField {
     None,
@@ -95,8 +94,8 @@ pub(super) async fn directory(
 /// Resolves the base's symlinks, and revokes the permissions of the user `kept_out` on it. Fails if the base
 /// contains `drones_own`, the data directory.
 ///
-/// The mount that hides the base from a process stays with the directory that it covers. Only permissions keep a running process
-/// out of a base that is replaced or mounted again.
+/// Permissions are needed because the mount that hides the base from a running process no longer covers it
+/// once the base is replaced or mounted again.
 pub(super) async fn resolve_base(
     base: &Path,
     drones_own: &Path,

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 const PERMIT: &str = "permit";
 const MOUNT: &str = "permit.mount";
 const DEVICE: &str = "permit.device";
-/// The permit's device, harmless because every container has it anyway.
+/// The target of `permit.device`, harmless because every container has this device anyway.
 const NULL: &str = "/dev/null";
 
 pub(super) fn path(dir: &Path) -> PathBuf {

@@ -17,7 +17,7 @@ use std::thread::{self, Thread};
 const STACK_BYTES: usize = 128 * 1024;
 const FIRST_OTHER: RawFd = libc::STDERR_FILENO + 1;
 
-/// Passes the result to the caller without a lock, since the child can be killed at any point.
+/// Passes the child's pid or error to the caller without a lock, since the child can be killed at any point.
 struct SpawnResult {
     /// The child's pid or a negated errno, and 0 until either is known.
     value: AtomicI32,

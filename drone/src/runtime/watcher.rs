@@ -1,5 +1,5 @@
-//! Supervises one guard: forwards its reports and the desired state, and kills it if it is too slow to kill
-//! its backend. The runtime cleans up after a dead guard.
+//! Supervises one guard: forwards its reports and the desired state, and kills the guard if it is too slow to
+//! kill its backend. The runtime cleans up after a dead guard.
 
 use super::guard_process::{Guard, GuardProcess, send_part};
 use holdfast_agent::{Desired, DroneClock, Observation};
@@ -62,7 +62,7 @@ impl Watcher<'_> {
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
-        // True while `told` is not yet in `unsent`. Updates coalesce, so a stuck guard causes no backlog.
+        // True while the latest update is not queued. Updates coalesce, so a stuck guard gets no backlog.
         let mut is_newer = false;
         // A dropped sender does not end the backend, whose guard continues without this drone.
         let mut sender_lives = true;

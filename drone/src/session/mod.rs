@@ -43,9 +43,9 @@ use writer::{Backlog, Writer};
 
 /// Maximum interval between checks for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// How often per timeout the session checks whether a renewal is overdue.
+/// How many times within its timeout a pending renewal is checked for being overdue.
 const RENEWAL_CHECKS: u32 = 6;
-/// Minimum timeout for opening a session, whose registration can take 1.8 s and replaces any other.
+/// Minimum timeout for opening a session. Registering can take 1.8 s, and ends the drone's previous session.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
@@ -55,7 +55,6 @@ const QUEUE_MAX: usize = 32_768;
 /// Maximum message size: a spawn holds an executable of up to [`BODY_BYTES_MAX`], plus other fields.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 
-/// The identity that the drone presents in its handshake.
 #[derive(Debug, Clone)]
 pub struct Identity {
     pub name: String,
@@ -109,14 +108,14 @@ pub struct Session {
     clock: DroneClock,
     discovery: Discovery,
     inputs: mpsc::Sender<Event>,
-    /// The number of the latest session.
     session: u64,
     renewal_wait: Mutex<RenewalWait>,
-    /// The last open timeout that expired, which the next attempt doubles. Reset once a session opens.
+    /// The length of the last timeout in opening a session, which the next attempt doubles. Reset on success.
     timed_out_after: Mutex<Duration>,
     holdings: watch::Receiver<Holdings>,
     condition: watch::Receiver<DroneCondition>,
-    /// The backends' IP, until a controller has reported its routed ports. No session is resumed before then.
+    /// The backends' IP, until a controller has listed the ports that proxies may route to at that address.
+    /// No session is resumed before then.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// Publishes the cluster's addresses, if the drone needs them for isolated backends.
     addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
@@ -213,7 +212,7 @@ impl Session {
                     }) => {
                         warn!(controller = url, "session refused: {end}");
                     }
-                    // No session began, so the list is still fresh: try the next candidate at once.
+                    // No session began, so the list of controllers is still fresh: try the next one at once.
                     _ if self.session == previous_session => {
                         self.discovery.log_failure(&url, &end);
                         self.discovery.avoid(&url);
@@ -247,7 +246,7 @@ impl Session {
             let Opened { url, mut socket, handshake, condition } = opened;
             info!(controller = url, name = handshake.name, resumed = handshake.resumed, "connected");
             let heartbeat_every = heartbeat_interval(handshake.lease.map(|lease| lease.renew_ms));
-            // Send a heartbeat before notifying the agent, since the deadlines of new keys count from it.
+            // Send a heartbeat before notifying the agent: new keys' deadlines count from the heartbeat.
             if let Err(error) = send(&mut socket, self.heartbeat()).await {
                 return (url, error.into());
             }
@@ -256,7 +255,7 @@ impl Session {
             self.session += 1;
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
-            // Weak, because the event loop ends a session by dropping its sender.
+            // Keep only a weak sender, because the event loop ends a session by dropping its sender.
             let replies = sender.downgrade();
             let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
             if !self.tell(connected).await {
@@ -318,7 +317,7 @@ impl Session {
                 leader = self.watch_leader(&url) => (leader, true),
                 other = sleep(pause).then(|()| self.watch_renewals(&url)) => (other, false),
             };
-            // Leave a working session only if the new path also passes large packets.
+            // Leave a working session only if the route to the other controller also passes large packets.
             let opening = self.open(&other, is_optional);
             tokio::pin!(opening);
             let error = tokio::select! {
@@ -412,7 +411,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // The queue is ordered, so these ports are handled before any later session's spawn.
+                    // Events are ordered, so these ports are set aside before any later session's spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {

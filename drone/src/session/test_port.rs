@@ -25,7 +25,6 @@ const CONNECTIONS_MAX: usize = 64;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// A controller's request for the port's address.
 pub struct TestPortRequest {
     pub id: u64,
     pub replies: mpsc::WeakSender<MessageFromDrone>,

@@ -25,7 +25,6 @@ use tracing::warn;
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of messages per flush.
 const FLUSH_MAX: usize = 64;
 
 pub(super) struct Writer<'a> {
@@ -34,7 +33,6 @@ pub(super) struct Writer<'a> {
     pub(super) heartbeat_every: Duration,
     pub(super) messages: mpsc::Receiver<MessageFromDrone>,
     pub(super) output: mpsc::Receiver<MessageFromDrone>,
-    /// The payload of the latest pong.
     pub(super) pongs: watch::Receiver<Vec<u8>>,
     pub(super) condition: watch::Receiver<DroneCondition>,
     pub(super) backlog: Backlog,
@@ -85,7 +83,6 @@ impl Writer<'_> {
     }
 }
 
-/// The messages that have not been sent yet.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     urgent: Vec<Message>,

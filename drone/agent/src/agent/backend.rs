@@ -7,7 +7,6 @@ use holdfast_api::http::RunOptions;
 use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason};
 use std::net::SocketAddr;
 
-/// The phase of a backend within the agent.
 #[derive(Debug, Default)]
 pub(super) enum Phase {
     /// The backend's directory was found at startup and is being read.
@@ -41,7 +40,7 @@ pub(super) struct End {
     pub(super) kill_at: i64,
 }
 
-/// The state of a backend's end note on disk.
+/// The state of the file that durably records a request to terminate a backend.
 #[derive(Debug, Default)]
 pub(super) struct Noted {
     pub(super) durable: Option<TerminationKind>,
@@ -51,15 +50,15 @@ pub(super) struct Noted {
 #[derive(Debug, Default)]
 pub(super) struct Backend {
     pub(super) phase: Phase,
-    /// `None` until the backend's record is known.
+    /// The backend's state machine, or `None` until its journal record is known.
     pub(super) lifecycle: Option<Lifecycle>,
-    /// The last reported state, without its message, for which the backend list has no room.
+    /// The last reported state. Its message is dropped to keep the list of backends small.
     pub(super) latest: Option<BackendState>,
     pub(super) token: Option<u64>,
     pub(super) address: Option<SocketAddr>,
-    /// The key's own lease timing, if any.
+    /// The key's lease timing, if it overrides the cluster's.
     pub(super) lease: Option<LeaseConfig>,
-    /// The run options, which are the defaults until the record is known.
+    /// The backend's run options, which are the defaults until its journal record is known.
     pub(super) options: RunOptions,
     /// The backend's key, while spawns for the same key have to wait for this backend.
     pub(super) delays: Option<(String, String)>,
@@ -67,12 +66,12 @@ pub(super) struct Backend {
     pub(super) desired: Option<Desired>,
     /// The latest hard deadline that the guard has acknowledged, in drone time.
     pub(super) guarded_until: i64,
-    /// The drone time at which the guard was first found to be late.
+    /// The drone time at which the guard was first found to have missed a deadline.
     pub(super) overdue_since: Option<i64>,
     /// A termination that was requested before `lifecycle` existed.
     pub(super) end: Option<End>,
     pub(super) noted: Noted,
-    /// The ids of spawn actions to acknowledge once the record is durable.
+    /// The ids of spawn actions to acknowledge once the backend's journal record is durable.
     pub(super) spawn_acks: Vec<String>,
     /// The terminate actions to acknowledge once they are durable or carried out.
     pub(super) end_acks: Vec<(String, TerminationKind)>,

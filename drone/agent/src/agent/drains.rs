@@ -58,7 +58,7 @@ impl Drains {
 }
 
 impl Agent {
-    /// Starts a drain that delays a soft termination, at most until `latest`. Never extends a drain.
+    /// Delays a soft termination for open requests, at most until `latest`. Never extends such a delay.
     pub(super) fn begin_drain(&mut self, id: &str, latest: i64, now: i64) {
         let Some(backend) = self.backends.get(id) else { return };
         let ms_max = if self.stopping.is_some() { STOP_DRAIN_MS_MAX } else { i64::MAX };

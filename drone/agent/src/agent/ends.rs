@@ -56,13 +56,13 @@ impl Agent {
             let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
             let kill_at = self.grace_until(id, now);
             self.end(id, End { kind, reason, kill_at }, now);
-            // Without the note, a drone that adopts the backend would attribute the end to a client.
+            // Record the termination on disk, or the next drone would attribute it to a client.
             self.note_end(id, kind, reason, kill_at);
         }
     }
 
-    /// Writes an end note, unless a write is in progress or the directory does not exist yet. An unread
-    /// directory is skipped too, since it may hold the note of a harder termination.
+    /// Records a termination on disk, unless a write is in progress or the backend has no directory yet. An
+    /// unread directory is skipped too, since it may already record a harder termination.
     fn note_end(&mut self, id: &str, kind: TerminationKind, reason: TerminationReason, kill_at: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if backend.noted.writing || matches!(backend.phase, Phase::Preparing { .. } | Phase::Unread) {
@@ -76,7 +76,7 @@ impl Agent {
         self.effects.push(Effect::NoteEnd { backend: id.to_owned(), note });
     }
 
-    /// Handles the result of writing an end note. A failed write is retried when the action is resent.
+    /// Handles the result of recording a termination. A failed write is retried when the action is resent.
     pub(super) fn end_noted(&mut self, id: &str, kind: Option<TerminationKind>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;
@@ -92,7 +92,7 @@ impl Agent {
         self.settle_end_acks(id);
     }
 
-    /// Acknowledges the terminations that are durable, and writes a note for the hardest of the rest.
+    /// Acknowledges the termination requests that are on disk, and writes the most forceful of the rest.
     pub(super) fn settle_end_acks(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (noted, end) = (backend.noted.durable, backend.end);
@@ -156,8 +156,8 @@ impl Agent {
         }
     }
 
-    /// Starts draining all backends at shutdown. Writes end notes, so that after a crash the next drone does
-    /// not keep backends running that are reported as terminating.
+    /// Starts draining all backends at shutdown. Records each termination on disk, so that after a crash the
+    /// next drone does not keep backends running that are reported as terminating.
     pub(super) fn drain_all(&mut self, now: i64) {
         let ids: Vec<String> = self.in_use().cloned().collect();
         for id in ids {

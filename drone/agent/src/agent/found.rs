@@ -36,7 +36,7 @@ impl Agent {
             backend.noted.durable = backend.noted.durable.max(Some(note.kind));
             let kill_at =
                 if note.boot_id == self.boot_id { self.clock.of_boot_ms(note.kill_boot_ms) } else { now };
-            // Keep the kind of a termination requested meanwhile only if it is harder than the note's.
+            // A termination requested during the read overrides the one on disk only if it is more forceful.
             let asked = backend.end.filter(|end| end.kind > note.kind);
             let kind = asked.map_or(note.kind, |end| end.kind);
             backend.end = Some(End { kind, reason: note.reason, kill_at });
@@ -88,7 +88,7 @@ impl Agent {
         self.settle_end_acks(id);
     }
 
-    /// Loads a backend's record, and begins any termination that was noted or requested.
+    /// Loads a backend's journal record, and begins any termination that was stored or requested.
     fn know(&mut self, id: &str, record: &Record, now: i64) {
         let deadlines = self.deadlines_from_boot(record.soft_boot_ms, record.hard_boot_ms, now);
         let Some(backend) = self.backends.get_mut(id) else { return };
@@ -101,7 +101,7 @@ impl Agent {
         self.carry_out(id, Changes { states, end: None }, now, now);
     }
 
-    /// Defers spawns of the backend's key until a controller has ruled on its lease, or the backend is over.
+    /// Defers spawns of this inherited backend's key until its renewal is answered or it has ended.
     fn delay_spawns(&mut self, id: &str, record: &Record) {
         let key = (record.key.namespace.clone(), record.key.name.clone());
         if let Some(backend) = self.backends.get_mut(id) {
@@ -176,8 +176,8 @@ impl Agent {
         self.effects.push(Effect::EndLeft { backend: id.to_owned() });
     }
 
-    /// Sets the timeout for a guard's greeting to the latest hard deadline that it can have. If the backend
-    /// is to be killed, the timeout is short. The guard is killed when the timeout expires.
+    /// Sets how long to wait for an inherited guard's first message before killing that guard: until the
+    /// latest hard deadline that it can have, or only briefly if the backend is to be killed anyway.
     pub(super) fn set_greeting_timeout(&mut self, id: &str, now: i64) {
         let lease = self.lease_of(id);
         let (kill_ms, _) = Self::kill_and_expiry_ms(lease);
@@ -192,7 +192,7 @@ impl Agent {
         self.timers.set(&id.to_owned(), Some(until.saturating_add(GUARD_TIMEOUT_MS)));
     }
 
-    /// Recomputes the greeting timeouts once the cluster's lease timing is known.
+    /// Recomputes how long to wait for each inherited guard, once the cluster's lease timing is known.
     pub(super) fn set_greeting_timeouts(&mut self, now: i64) {
         let connecting = |backend: &Backend| matches!(backend.phase, Phase::Connecting);
         let ids: Vec<String> =
@@ -251,7 +251,7 @@ impl Agent {
             ready: told.ready,
             deliveries: 0,
         };
-        // Continue a termination that the guard has begun. Without a note, its reason counts as external.
+        // Continue a termination that the guard has begun. If no reason is on disk, it counts as external.
         let states = told_end
             .map(|(kind, _)| lifecycle.end(kind, TerminationReason::External).states)
             .unwrap_or_default();
@@ -272,12 +272,12 @@ impl Agent {
             options: Box::new(options),
         });
         self.guarded(id, deadlines.hard_terminate_at, now);
-        // Find a noted or requested termination that the guard has not received.
+        // Find a stored or requested termination that the guard has not received.
         let news = end.filter(|kind| desired.end.is_none_or(|told| told < *kind));
         if let (Some(TerminationKind::Soft), Some(latest)) = (news, noted_signal_at) {
             self.begin_drain(id, latest, now);
         }
-        // Give a full grace period even if the noted one has passed, since the backend has had no signal yet.
+        // Give a full grace period even if the stored one has passed: the backend has had no signal yet.
         let kill_at = noted_kill_at.unwrap_or(i64::MIN).max(self.grace_until(id, now));
         self.carry_out(id, Changes { states, end: news }, kill_at, now);
         if let Some(kind) = desired.end {

@@ -25,7 +25,7 @@ impl Agent {
             || planted(Bug::RenewsWithoutGuard)
     }
 
-    /// Sets a supervised backend's timer to when its guard will be late, or kills the backend if it is.
+    /// Sets a timer for the next deadline that the guard must meet, or kills the backend if it was missed.
     pub(super) fn await_guard(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if planted(Bug::RenewsWithoutGuard) {

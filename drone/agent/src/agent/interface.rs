@@ -26,18 +26,18 @@ pub enum Input {
     Lost {
         session: u64,
     },
-    /// The result of [`Effect::Create`].
+    /// The result of [`Effect::Create`], which allocates a backend's port and writes its journal.
     Created {
         backend: String,
         result: Result<SocketAddr, CreateFailure>,
     },
-    /// The result of [`Effect::NoteEnd`].
+    /// The result of [`Effect::NoteEnd`], which records a termination request on disk.
     EndNoted {
         backend: String,
         /// The kind of termination that is now durable, or `None` if the write failed.
         kind: Option<TerminationKind>,
     },
-    /// The result of [`Effect::Look`].
+    /// The result of [`Effect::Look`], which reads a backend's directory.
     Looked {
         backend: String,
         /// The backend's state according to its directory, or `None` if the read failed.
@@ -53,7 +53,7 @@ pub enum Input {
     GuardEnded {
         backend: String,
     },
-    /// The result of [`Effect::EndLeft`].
+    /// The result of [`Effect::EndLeft`], which kills a backend's guard and remaining processes.
     LeftEnded {
         backend: String,
         left: Left,
@@ -68,14 +68,14 @@ pub enum Input {
         backend: String,
         problem: String,
     },
-    /// The result of a poll: each backend, its token, and its connections, or `None` if the poll failed.
+    /// The result of a connection poll: each backend, its token, and its connections (`None` on failure).
     Connections(Vec<(String, u64, Option<PortActivity>)>),
-    /// The result of [`Effect::PollDraining`].
+    /// The result of [`Effect::PollDraining`], which polls the connections of draining backends.
     DrainingPolled {
         /// The backends that have no connections.
         quiet: BTreeSet<String>,
     },
-    /// The result of [`Effect::KeepClusterId`].
+    /// The result of [`Effect::KeepClusterId`], which stores the cluster id on disk.
     ClusterIdKept {
         durable: bool,
     },
@@ -108,7 +108,6 @@ pub struct Spawn {
     pub token: u64,
     /// The connection token that all users of the backend share, if any.
     pub static_token: Option<String>,
-    /// The deadlines, in drone time.
     pub deadlines: Deadlines,
     pub options: RunOptions,
 }
@@ -134,7 +133,7 @@ pub enum Effect {
     Connect {
         backend: String,
         address: SocketAddr,
-        /// The key's own lease timing, if any.
+        /// The key's lease timing, if it overrides the cluster's.
         lease: Option<LeaseConfig>,
         live: Option<LiveCheck>,
     },

@@ -4,7 +4,6 @@ use super::Agent;
 use holdfast_api::BackendStatus;
 use std::collections::BTreeMap;
 
-/// A snapshot of a drone's load, for metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Load {
     pub is_connected: bool,

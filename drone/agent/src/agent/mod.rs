@@ -22,15 +22,15 @@
 //! 2. **Acknowledged means durable or carried out.** A spawn is acknowledged, and a live state reported, only
 //!    after its record is durable. If that keeps failing, the backend is reported as ended. A termination is
 //!    acknowledged only after its note is durable or the backend is gone. The next drone acts on the note.
-//! 3. **Started at most once**, in this and in all later processes, and only by a spawn of this incarnation before its
-//!    soft deadline.
-//! 4. **`terminated` only when nothing is left**, as shown by the guard, its outcome or a [`crate::Proof`].
-//! 5. **The list is complete.** It names every backend on the disk whose end is not acknowledged.
+//! 3. **Started at most once**, in this and all later processes, and only by a spawn for this process, before
+//!    its soft deadline.
+//! 4. **`terminated` only when no process is left**, as the guard, its outcome or a [`crate::Proof`] shows.
+//! 5. **The list of backends is complete.** It names every one on the disk whose end is not acknowledged.
 //! 6. **Only the newest session counts.** Older ones get no messages, and their requests are ignored.
 //! 7. **A termination is never cancelled**, only escalated. After the drain, each request reaches the guard.
-//! 8. **Everything is bounded**: see `check`.
-//! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last: see
-//!    [`Observation::Holds`].
+//! 8. **Every table and queue is bounded**: see `check`.
+//! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has last
+//!    acknowledged with [`Observation::Holds`].
 //! 10. **A planned end waits for open requests**, but not beyond `drain_seconds`, the soft deadline or an
 //!     order to kill: see the module `drains`.
 
@@ -89,7 +89,7 @@ const ACTIONS_PER_BACKEND_MAX: usize = 8;
 struct Stopping {
     /// When to kill the remaining backends, in drone time.
     kill_at: i64,
-    /// When to exit in any case, in drone time.
+    /// When the stopping drone exits even if backends remain, in drone time.
     leave_at: i64,
     /// When the last backend ended, in drone time.
     over_at: Option<i64>,
@@ -98,25 +98,23 @@ struct Stopping {
 /// The id of the cluster whose keys the backends hold.
 #[derive(Debug, Default)]
 struct Cluster {
-    /// The id that is stored on disk.
+    /// The cluster id that is stored on disk.
     known: Option<String>,
-    /// The id that is being written to disk.
+    /// The cluster id that is being written to disk.
     keeping: Option<String>,
-    /// When to retry a failed write of the id, in drone time.
+    /// When to retry a failed write of the cluster id, in drone time.
     keep_again_at: Option<i64>,
     /// The cluster that the drone is moving to, and the drone time until which it waits for backends to end.
     moving_to: Option<(String, i64)>,
-    /// The id that the newest session's controller reported.
+    /// The cluster id that the newest session's controller reported.
     session: Option<String>,
 }
 
-/// The initial state of an [`Agent`].
 #[derive(Debug)]
 pub struct Start {
     pub clock: DroneClock,
     pub incarnation: String,
     pub boot_id: String,
-    /// The cluster id stored on disk, if any.
     pub cluster_id: Option<String>,
     /// The backends that have a directory.
     pub found: Vec<String>,
@@ -126,7 +124,6 @@ pub struct Start {
     pub seed: u64,
 }
 
-/// The drone's state machine, described in the module's documentation.
 #[derive(Debug)]
 pub struct Agent {
     clock: DroneClock,
@@ -144,22 +141,22 @@ pub struct Agent {
     digest: BackendsDigest,
     /// Inherited backends whose leases are not yet renewed or refused, by key. Spawns of that key wait.
     delaying: Table<(String, String), BTreeSet<String>>,
-    /// See [`Start::guarded`].
+    /// The backends that had a live guard on this machine at startup.
     guarded_at_start: BTreeSet<String>,
-    /// See [`Start::found`]. A backend with a damaged journal leaves `backends` without proof of its end.
+    /// The backends that had a directory at startup, even those since dropped for a damaged journal.
     found_at_start: BTreeSet<String>,
     /// When each backend's current phase times out.
     timers: Schedule<String>,
     /// The number of backends that are not over.
     alive: usize,
-    /// The number of directories that were not read yet.
+    /// The number of backend directories, found at startup, that have not been read yet.
     unread: usize,
     /// The number of the open session, if any.
     session: Option<u64>,
     /// The highest session number seen so far.
     newest_session: u64,
     listing: Option<Listing>,
-    /// The cluster's default lease timing, fixed when it was formed.
+    /// The cluster's default lease timing, fixed when the cluster was formed.
     lease: Option<LeaseConfig>,
     /// The cluster's ceiling for ttls, if it is above the expiry of `lease`.
     max_ttl_ms: Option<u64>,
@@ -167,7 +164,7 @@ pub struct Agent {
     stopping: Option<Stopping>,
     reload: Option<PendingReload>,
     left: bool,
-    /// When to resend the draining notice, in drone time. `None` once it is acknowledged.
+    /// When to tell the controller again that this drone is draining. `None` once that is acknowledged.
     say_draining_at: Option<i64>,
     effects: Vec<Effect>,
 }
@@ -340,7 +337,7 @@ impl Agent {
         if self.alive == 0 {
             let over_at = *stopping.over_at.get_or_insert(now);
             stopping.leave_at = stopping.leave_at.min(over_at.saturating_add(STOP_REPORT_MS));
-            // Wait for the draining notice's ack, without which the drone would still count as ready.
+            // Wait until the controller knows that this drone is draining, or it would still count as ready.
             let awaits_ack = self.session.is_some() && self.say_draining_at.is_some();
             if self.outbox.is_empty() && !(awaits_ack && now < over_at.saturating_add(DRAINING_AGAIN_MS)) {
                 return true;
@@ -435,7 +432,7 @@ impl Agent {
     /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // Report `waiting` at once for kept keys and alarms, since the leader paces further starts by it.
+        // The leader paces its starts for kept keys and alarms by the `waiting` report, so send it at once.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();
@@ -478,7 +475,6 @@ impl Agent {
         self.effects.push(Effect::SetDesired { backend: id.to_owned(), desired });
     }
 
-    /// Handles an observation about a supervised backend.
     fn observed(&mut self, id: &str, observation: Observation, now: i64) {
         let observation = match observation {
             Observation::Metrics(metrics) => {

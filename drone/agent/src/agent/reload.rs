@@ -8,19 +8,19 @@ use holdfast_api::BackendStatus;
 use std::collections::BTreeMap;
 use tracing::{info, warn};
 
-/// How long a reload waits for starts. `holdfast upgrade` waits five minutes for the next drone.
+/// How long a reload waits for starting backends. `holdfast upgrade` waits five minutes for the next drone.
 pub(super) const RELOAD_MS_MAX: i64 = 240_000;
-/// A start that takes longer than this counts as slow.
+/// A backend's start counts as slow once a reload has waited this long for it.
 pub(super) const QUICK_START_MS: i64 = 5_000;
 /// A spawn is deferred to the next drone only if its soft deadline is further away than this.
 const DEFERRED_LEASE_MS_MIN: i64 = 3 * QUICK_START_MS;
 
-/// A reload that waits for starts. All times are drone time.
+/// A reload that waits for starting backends. All times are drone time.
 #[derive(Debug)]
 pub(super) struct PendingReload {
     /// The backends that are starting, each with the time at which the wait for it began.
     starts: BTreeMap<String, i64>,
-    /// When to exit in any case.
+    /// When the drone exits even if backends are still starting.
     leave_at: i64,
     /// When to check the timeouts again.
     pub(super) check_at: i64,

@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 /// How long after startup the backend list waits for directories that are still unread.
 const READ_MS_MAX: i64 = 2_000;
 
-/// This session's progress through the list of backends. A session loses no page, so each is sent once.
+/// Progress in sending the list of backends to the controller. A session loses no page, so each is sent once.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     /// The last backend that was listed and acknowledged.
@@ -79,7 +79,7 @@ impl Agent {
         self.outbox.session_lost();
     }
 
-    /// Compares the controller's cluster id with the stored one, and starts a move if they differ.
+    /// Compares the controller's cluster id with the stored one, and switches clusters if they differ.
     fn compare_clusters(&mut self, now: i64) {
         if self.cluster.keeping.is_some() {
             // The ids are compared again once the pending write is durable.
@@ -101,7 +101,7 @@ impl Agent {
                 self.move_on(now);
             }
             (Some(id), None) => self.keep_cluster_id(id),
-            // Back at the known cluster: cancel any move. Terminations that it began continue.
+            // The controller is of the stored cluster: cancel any switch. Its terminations continue.
             (Some(_), Some(_)) => self.cluster.moving_to = None,
             (None, _) => {}
         }

@@ -19,7 +19,6 @@ const CREATE_MS_MAX: i64 = RETRY_MS;
 /// The message of a backend that was terminated before its spawn was accepted.
 const ENDED_FIRST: &str = "its end was asked for before it came";
 
-/// The contents of a controller's spawn action.
 pub(super) struct Request {
     pub(super) executable: serde_json::Value,
     pub(super) key: AcquiredKey,
@@ -46,7 +45,7 @@ impl Agent {
                 }
                 // Do not acknowledge: it is unknown whether this backend came from this spawn.
                 Phase::Unread | Phase::Unreported => {}
-                // The report acknowledges the spawn. A lone acknowledgement would leave the key to expire.
+                // The `terminated` report acknowledges the spawn. A plain ack would leave the key to expire.
                 Phase::Over => {}
                 Phase::Ending if backend.lifecycle.is_none() => {}
                 _ => self.acknowledge(action_id),
@@ -144,7 +143,7 @@ impl Agent {
     }
 
     /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be
-    /// resent. The caller knows that it never reported a state, so it cannot have run and lost its directory.
+    /// resent. The backend must never have reported a state, so it cannot have run and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -204,7 +203,7 @@ impl Agent {
                     return;
                 }
                 warn!(backend = id, "not started: it cannot be made durable: {problem}");
-                // The report frees the key before its expiry, and also acknowledges a requested end.
+                // Reporting the failure frees the key early, and also acknowledges any termination request.
                 let reason = backend.end.map_or(TerminationReason::InternalError, |end| end.reason);
                 let token = spawn.token;
                 self.admission.gave_up(id, backend.lease.or(self.lease), now);

@@ -1,13 +1,13 @@
 //! Tracks a key's unsaved changes, so that they reach the store however often its backends restart.
 //!
-//! A start does not wait for the previous backend's saves, so it can set them back in two ways:
+//! A backend's start does not wait for the previous backend's saves, so it can set them back in two ways:
 //!
 //! | the save | what the start does to it |
 //! | --- | --- |
 //! | of the running backend | its upload continues uncommitted, and the next save reuses its blocks |
 //! | the final one | it is cancelled, since it reads the directory as it goes |
 //!
-//! After [`SETBACKS_MAX`] of these without a commit, a start waits for the final save.
+//! After [`SETBACKS_MAX`] such setbacks without a commit, a start waits for the final save.
 
 use holdfast_types::files::SaveId;
 use std::time::Instant;
@@ -19,14 +19,14 @@ pub(super) const SETBACKS_MAX: u32 = 2;
 pub struct Backlog {
     pub since: Option<Instant>,
     pub setbacks: u32,
-    /// The save may have been reported as overdue, which only a commit clears.
+    /// A save may have been reported to the controllers as overdue. Only a commit clears that report.
     pub is_reported: bool,
     /// The last save that was uploaded, and its parent.
     pub uploaded: Option<(SaveId, Option<SaveId>)>,
 }
 
 impl Backlog {
-    /// Returns an uncommitted save whose blocks a child of `parent` may reuse. Such saves are not collected.
+    /// Returns an uncommitted save whose blocks a child of `parent` may reuse. Garbage collection spares it.
     pub fn donor(&self, parent: Option<SaveId>) -> Option<SaveId> {
         self.uploaded.filter(|(_, its_parent)| *its_parent == parent).map(|(save, _)| save)
     }

@@ -1,4 +1,5 @@
-//! Reconciles the working copy of a key without a backend with its record, and saves it if it is current.
+//! Closes a key's working copy after its backend has ended: checks it against the controllers' record of the
+//! key's files, and saves it if it holds the latest ones.
 
 use super::backlog::Backlog;
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, SavePlan, Tenant};
@@ -14,7 +15,8 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// The next step of a close. The copy is vacant from `Compare` on, and whenever an offline save is planned.
+/// The next step in closing a working copy. No backend uses the copy from `Compare` on, nor while a save
+/// without a controller is planned.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -39,11 +41,11 @@ enum ClosePhase {
     Finish,
 }
 
-/// One attempt to close a working copy and its record.
+/// One attempt to save an unused working copy, and to mark the key's files as closed in the Raft log.
 pub struct WorkingCopyClose {
-    /// False during the backoff after a failed upload.
+    /// Whether an upload may be attempted. False during the backoff after a failed one.
     is_due: bool,
-    /// The epoch and the record that the attempt has read.
+    /// The store's epoch and the record of the key's files, as this attempt has read them.
     compared: Option<(u64, FilesRecord)>,
     phase: ClosePhase,
 }
@@ -103,7 +105,7 @@ impl WorkingCopyClose {
             }
             (CloseUnused(review, verdict), Ok(_)) => self.close_unused(copy, review, verdict?.is_some()),
             (Reopen(review), Ok(_)) => {
-                // A current record is reopened only to heal its head.
+                // An up-to-date files record is reopened only to replace its damaged last save.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
                     return Err(Failure::NotYet("the damaged save is replaced once the key is free"));
                 }
@@ -137,7 +139,7 @@ impl WorkingCopyClose {
                 copy.vacate().final_save = FinalSave::Due;
                 Err(failure)
             }
-            // If the probe works, report only `Pending`: a nearly full store passes any drone's probe.
+            // Report only `Pending` if a test write works: a nearly full store passes other drones' too.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -184,14 +186,14 @@ impl WorkingCopyClose {
         self.emit(copy.find_backend(), ClosePhase::Vacate(logged))
     }
 
-    /// Saves a working copy that holds the key's latest files, reopening its record if that is not current.
+    /// Saves a working copy with the key's latest files. Reopens the files record if it is of an older epoch.
     fn close_home(&mut self, copy: &WorkingCopy, review: Review) -> NextEffects<()> {
         let logged = &review.logged;
         let mut effects = review.report_reboot(copy);
         if !logged.is_current() {
             return self.emit(effects, ClosePhase::Reopen(review));
         }
-        // Bring the note to the current epoch, in case the reply to an earlier `Reopen` was lost.
+        // Update the epoch in the copy's metadata, in case the reply to an earlier `Reopen` was lost.
         if copy.opened().is_some_and(|opened| opened.epoch != logged.log.epoch) {
             let update = copy.note_update(review.head_id(), Some(logged.record.generation));
             effects.push(FilesEffect::WriteNote(update));
@@ -199,12 +201,12 @@ impl WorkingCopyClose {
         self.emit(effects, ClosePhase::PlanSave(review.logged))
     }
 
-    /// Closes without a new save, since the working copy equals the head or does not exist.
+    /// Closes the files without a new save, since the working copy equals the last save or does not exist.
     fn close_unused(&mut self, copy: &WorkingCopy, review: Review, has_copy: bool) -> NextEffects<()> {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // A record from a backup may be open here although the store shows that the key has gone on.
+        // A files record restored from a backup may name this drone although the store has later saves.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
@@ -212,13 +214,13 @@ impl WorkingCopyClose {
         if copy.open_note().is_some() {
             effects.push(FilesEffect::WriteNote(copy.note_update(review.head_id(), None)));
         }
-        // The last home repairs a damaged head from equal files, unless another drone may have newer ones.
+        // The files' last writer repairs a damaged save from its equal copy, unless newer files may exist.
         let was_home = record.home.as_ref().is_some_and(|home| home.data_id == copy.boot.data_id);
         let heals = has_copy && was_home && record.is_damaged && !record.is_open && logged.is_current();
         self.emit(effects, if heals { ClosePhase::Reopen(review) } else { ClosePhase::Finish })
     }
 
-    /// Commits an earlier upload if that fits the record, and otherwise prepares for another.
+    /// Commits an earlier upload if it still follows the last save, and otherwise prepares a new upload.
     fn plan_save(&mut self, copy: &mut WorkingCopy, logged: Box<Logged>) -> NextEffects<()> {
         let record = &logged.record;
         let is_claimed = record.save_problem.as_ref().is_some_and(|problem| problem.claim.is_some());
@@ -235,7 +237,7 @@ impl WorkingCopyClose {
         }
         let mut effects = Vec::new();
         if record.has_save_problem(Failing) && !copy.has_disk_failed {
-            // Report the store's recovery first, since the upload may outlast another drone's claim.
+            // Report the store's recovery first, or another drone may take the key's files during the upload.
             effects.push(FilesEffect::Heal(Tenant::of(&logged.log)));
             effects.extend(logged.report(Pending, "the store has failed, and the save is being repeated"));
         }
@@ -279,7 +281,7 @@ impl WorkingCopyClose {
     }
 }
 
-/// Plans the final save from the note alone, for a vacant working copy of this boot that is not uploaded.
+/// Plans the final save from local metadata alone, for an unused working copy of this boot, unless uploaded.
 fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     let facts = &copy.note.as_ref()?.facts;
     let generation = facts.opened?;
@@ -287,7 +289,7 @@ fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     (!is_uploaded && facts.boot_id == copy.boot.id && facts.data_id == copy.boot.data_id).then(|| SavePlan {
         tenant: Tenant { cluster_id: None, epoch: generation.epoch },
         generation,
-        // The note's base may be so far behind the head that its objects are being deleted.
+        // The save named on disk may be so old that its objects are being deleted, so take the later one.
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
         format: SaveFormat::V1,

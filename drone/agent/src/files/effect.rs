@@ -16,19 +16,19 @@ pub type NextEffects<T> = Result<ControlFlow<T, Vec<FilesEffect>>>;
 #[derive(Debug)]
 pub enum FilesEffect {
     Pause(Duration),
-    /// Reads the record, and yields `Logged`.
+    /// Reads the record of the key's files from a controller, and yields `Logged`.
     Read,
-    /// Like `Read`, with a short timeout.
+    /// Reads the record like `Read`, but with a short timeout.
     ReadBriefly,
-    /// Like `Read`, before a write to the key's files. Fails unless this cluster owns the store.
+    /// Reads the record before a write to the key's files. Fails unless this cluster owns the store.
     ReadOwned,
-    /// Proposes a change in the given epoch, and yields `Logged` regardless of the verdict.
+    /// Proposes a change of the files record in the given epoch. Yields `Logged` even if it is refused.
     Propose(u64, FilesChange),
-    /// Like `Propose`, but any verdict other than `Done` fails with [`Failure::Changed`].
+    /// Proposes a change like `Propose`, but fails with [`Failure::Changed`] unless the verdict is `Done`.
     Apply(u64, FilesChange),
-    /// Like `Apply`, for the commit of a backend's changes. Also counts the save in the metrics.
+    /// Commits a save of a backend's changes like `Apply`, and counts it in the metrics.
     Commit(u64, FilesChange),
-    /// Reads the note again, since the operator may have deleted or replaced the working copy.
+    /// Rereads the working copy's metadata file, since the operator may have deleted or replaced the copy.
     Refresh,
     WriteNote(NoteUpdate),
     /// Schedules a sync of the file system.
@@ -37,9 +37,9 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts a start on unsaved files as a setback, unless an upload is still running.
+    /// Counts that a backend's start has interrupted the saving of files, unless an upload is still running.
     CountSetback,
-    /// Forgets the backlog with its upload, and deletes the working copy or sets it aside.
+    /// Forgets any pending save and its upload, and deletes the working copy or sets it aside.
     GiveUp {
         is_unsaved: bool,
     },
@@ -47,13 +47,13 @@ pub enum FilesEffect {
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Yields an `Answer`: whether the working copy differs from `head` and has an older entry. Reads the
-    /// store only if `is_note_behind`, or if an entry was backdated after the note was written.
+    /// Yields an `Answer`: whether the working copy differs from the save `head` and has an older mtime.
+    /// Reads the store only if `is_note_behind`, or if a file looks restored from a backup.
     CheckRollback {
         head: SaveId,
         is_note_behind: bool,
     },
-    /// Downloads the given head as the key's working copy, with this note. Reports a damaged head to the log.
+    /// Downloads this save as the key's working copy, with this metadata. Reports the save if it is damaged.
     Download(Tenant, Option<Save>, Box<WorkingCopyMeta>),
     /// Checks that this drone can write to the store.
     Probe,
@@ -67,7 +67,6 @@ pub enum FilesEffect {
     UploadFinal(SavePlan),
 }
 
-/// The result of a [`FilesEffect`].
 #[derive(Debug)]
 pub enum FilesEvent {
     Done,
@@ -109,7 +108,6 @@ impl Tenant {
     }
 }
 
-/// The parameters of a save that is about to be uploaded.
 #[derive(Debug, Clone)]
 pub struct SavePlan {
     pub tenant: Tenant,
@@ -123,10 +121,10 @@ pub struct SavePlan {
     pub may_skip: bool,
 }
 
-/// One key's record, as read from the Raft log.
+/// The record of one key's files, as read from the Raft log.
 #[derive(Debug)]
 pub struct Logged {
-    /// The controller's reply, without its keys.
+    /// The controller's reply, with its list of keys taken out.
     pub log: FilesReply,
     pub record: FilesRecord,
     pub held_by: Option<u64>,
@@ -160,7 +158,7 @@ impl Logged {
         if self.record.has_save_problem(kind) { vec![] } else { vec![self.apply(save_problem)] }
     }
 
-    /// Plans a save on top of the record's head.
+    /// Plans a save on top of the key's last committed one.
     pub(super) fn plan(&self) -> SavePlan {
         let FilesRecord { generation, is_damaged, format, .. } = self.record;
         let tenant = Tenant { epoch: generation.epoch, ..Tenant::of(&self.log) };
@@ -174,7 +172,7 @@ impl Logged {
         }
     }
 
-    /// Returns the effect that finds the head in the store, if the record is not current.
+    /// Returns the effect that finds the latest save in the store, if the record may be from an old backup.
     pub(super) fn find_head(&self) -> Vec<FilesEffect> {
         if self.is_current() { vec![] } else { vec![FilesEffect::FindLargest(Tenant::of(&self.log))] }
     }

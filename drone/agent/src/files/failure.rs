@@ -5,7 +5,7 @@ use holdfast_api::files_socket::FilesFailure;
 use holdfast_types::files::FilesError;
 use std::time::{Duration, Instant};
 
-/// Maximum number of retries after a concurrent change of the record.
+/// Maximum number of retries after a concurrent change of the key's files record.
 const CHANGES_MAX: u32 = 8;
 /// Backoff while a controller does not reply or tells the drone to wait.
 const PAUSES: Backoff = Backoff::from_ms(125, 500);
@@ -58,7 +58,7 @@ impl Failure {
     }
 }
 
-/// An operation's retry state. The timeout counts from the first pause, since a download may precede it.
+/// The retry state of an operation on files. Its timeout counts from the first pause, to exclude a download.
 pub struct Retry {
     timeout: Duration,
     changes: u32,

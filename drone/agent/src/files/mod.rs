@@ -22,14 +22,14 @@
 //!
 //! Invariants:
 //!
-//! 1. A program starts only after the log has opened the record for its token, and the note durably says so.
-//! 2. A save closes the record only after its backend is gone, and no backend starts during such a save.
+//! 1. A backend starts only after the Raft log, and the working copy's note on disk, name it as the writer.
+//! 2. A save closes the key's files only after its backend is gone, and no backend starts during such a save.
 //! 3. An open working copy is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
-//! 5. After a reboot a working copy is used only if it is unchanged since its last sync, or equals the head.
-//! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between
-//!    any two effects.
-//! 7. A working copy that was rolled back behind the head is set aside, and never saved.
+//! 5. After a reboot a working copy is used only if it is unchanged since a sync, or equals the last save.
+//! 6. One operation works on a key at a time. Each survives cancellation or power loss between any two
+//!    effects.
+//! 7. A working copy that was rolled back to before the last save is set aside, and never saved.
 
 mod backlog;
 mod close;

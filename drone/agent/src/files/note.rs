@@ -39,15 +39,14 @@ pub struct Borrower {
     pub limits: KeyLimits,
 }
 
-/// A partial update of a usable copy's note, which leaves a concurrently recorded sync intact.
+/// A partial update of a working copy's metadata file, which leaves a concurrently recorded sync intact.
 #[derive(Debug, Clone)]
 pub struct NoteUpdate {
     pub(super) base: Option<SaveId>,
     pub(super) opened: Option<Generation>,
     pub(super) boot_id: String,
-    /// The backend that is about to get the working copy.
     pub(super) lent_to: Option<Borrower>,
-    /// The working copy was verified to equal its base after a reboot.
+    /// After a reboot, the working copy was verified to equal the save that it is based on.
     pub is_verified: bool,
 }
 
@@ -65,7 +64,6 @@ impl WorkingCopyMeta {
         }
     }
 
-    /// Upgrades a note from an older format version.
     pub fn upgraded(mut self) -> Self {
         self.facts.is_synced &= self.version >= NOTE_VERSION || !self.is_open();
         Self { version: NOTE_VERSION, ..self }

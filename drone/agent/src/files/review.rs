@@ -1,10 +1,10 @@
 //! Decides whether a working copy is usable, before a start or a close: `compare`, `verify`, then `judge`.
 //!
 //! A power loss can keep any subset of unsynced writes, such as a deletion without the replacement file.
-//! Afterwards a working copy is usable only if it is unchanged since its last sync, or equals the head.
+//! Afterwards a working copy is usable only if it is unchanged since its last sync, or equals the last save.
 //!
 //! A backup or snapshot can roll back all or part of a working copy. A copy is therefore checked against the
-//! head, unless it is open and this process has made its saves.
+//! key's last save (the *head*), unless it is open and this process has made its saves.
 
 use super::effect::{FilesEffect, FilesEvent, Logged};
 use super::failure::{Failure, Result};
@@ -12,16 +12,16 @@ use super::note::NoteUpdate;
 use super::working_copy::WorkingCopy;
 use holdfast_types::files::{FilesChange, Save, SaveId, SaveKind, SaveProblemKind, WorkingCopyVerdict};
 
-/// The record and head against which a working copy is judged.
+/// The files record and the last save against which a working copy is checked.
 pub(super) struct Review {
     pub(super) logged: Box<Logged>,
-    /// The save to build on.
+    /// The key's latest save, which becomes the parent of the next one.
     pub(super) head: Option<Save>,
     is_rolled_back: bool,
 }
 
 impl Review {
-    /// Begins a review. `found` is the result of [`Logged::find_head`].
+    /// Begins the check of a working copy. `found` is the result of [`Logged::find_head`].
     pub(super) fn new(logged: Box<Logged>, found: FilesEvent) -> Self {
         Self { head: logged.record.head_by(logged.log.epoch, found.save()), logged, is_rolled_back: false }
     }
@@ -30,7 +30,7 @@ impl Review {
         self.head.map(|head| head.id)
     }
 
-    /// Returns the head's id, or `None` if the head is a deletion.
+    /// Returns the id of the key's last save, or `None` if that save marks a deletion.
     pub(super) fn content(&self) -> Option<SaveId> {
         self.head.filter(|head| head.kind != SaveKind::Delete).map(|head| head.id)
     }
@@ -39,7 +39,7 @@ impl Review {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
-    /// Returns the head if it shows that the record, restored from a backup, was closed later.
+    /// Returns the last save if it shows that the files record, restored from a backup, is out of date.
     pub(super) fn outdating_head(&self) -> Option<Save> {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }
@@ -49,7 +49,7 @@ impl Review {
             && copy.note.as_ref().is_some_and(|note| note.facts.needs_comparison(self.head, copy.here()))
     }
 
-    /// Compares the working copy with the head if it was in use at a power loss, or may have been rolled back.
+    /// Compares the working copy with the last save if a power loss or a rollback may have altered it.
     pub(super) fn compare(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         if self.may_be_torn(copy) {
             return vec![FilesEffect::Compare(self.content())];
@@ -62,7 +62,7 @@ impl Review {
         if is_usable && !is_watched { vec![check] } else { vec![] }
     }
 
-    /// Handles the answer to [`Self::compare`]. Marks a copy intact if it equals the head after a reboot.
+    /// Handles the result of [`Self::compare`]. After a reboot, a copy equal to the last save is intact.
     pub(super) fn verify(&mut self, copy: &mut WorkingCopy, answer: bool) -> Vec<FilesEffect> {
         let mut effects = Vec::new();
         if !self.may_be_torn(copy) {
@@ -72,7 +72,7 @@ impl Review {
                 copy.may_be_open = true;
                 effects = self.report_reboot(copy);
             }
-            // Keep the note open after a take-over, since this drone may still have to reopen the record.
+            // Keep the copy marked as open if the record is from an older epoch, which may need reopening.
             let opened = if self.logged.is_current() { None } else { copy.opened() };
             let update = copy.note_update(self.head_id(), opened);
             effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
@@ -80,7 +80,7 @@ impl Review {
         effects
     }
 
-    /// Returns the effect that reports a reboot, if the home's usable working copy was open during it.
+    /// Returns the effect that reports a reboot of this machine, if the working copy was open during it.
     pub(super) fn report_reboot(&self, copy: &WorkingCopy) -> Vec<FilesEffect> {
         let record = &self.logged.record;
         let has_rebooted = copy.open_note().is_some_and(|note| note.facts.boot_id != copy.boot.id);
@@ -89,7 +89,6 @@ impl Review {
         if is_news { vec![self.logged.apply(rebooted)] } else { vec![] }
     }
 
-    /// Returns the verdict on the working copy, or `None` if there is no copy.
     pub(super) fn copy_verdict(&self, copy: &WorkingCopy) -> Option<WorkingCopyVerdict> {
         let note = copy.note.as_ref()?;
         let Logged { log, record, is_foreign, .. } = &*self.logged;
@@ -101,16 +100,16 @@ impl Review {
         })
     }
 
-    /// Removes an unusable working copy, and reports if the record's files are missing here. This must
-    /// precede any download, which could be mistaken for those files. Returns the verdict on the copy that
-    /// remains after the effects.
+    /// Removes an unusable working copy, and reports if the key's unsaved files should be here but are not.
+    /// Call it before any download, which could be mistaken for them. Returns the verdict on the remaining
+    /// copy.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // After a take-over only this drone knows that it is home, so reopen to report the loss.
+            // A restored cluster may not know that the files were here. Reopen them to report the loss.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -126,7 +125,7 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // Close the record again: it was restored from before this drone closed it without a save.
+            // Close the files record again: it is from a backup taken before this drone closed it unchanged.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

@@ -12,24 +12,23 @@ use holdfast_types::files::Usage;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// Upper bound of the reserve, which is a tenth of the disk.
+/// Upper bound of the free space that is kept in reserve, which is otherwise a tenth of the disk.
 const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
-/// Upper bound of the reserve, a fifth, on a disk that a controller's replica may share.
+/// Upper bound of the reserved space, otherwise a fifth, on a disk that a controller's replica may share.
 const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
-/// Free space above this fits any save, and is not announced.
+/// Free space above this fits any save, so the controllers are not told the exact amount.
 const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
 /// How long a key that starts over a limit may use twice the limit: `VACUUM` and `git gc` need the room.
 const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
 /// How much an oversized key may grow beyond its smallest size so far, apart from the cleanup allowance.
 const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
-/// The cooldown after a measurement, as a multiple of its duration.
+/// The pause after measuring a directory's size, as a multiple of the time that the measurement took.
 const COOLDOWN_FACTOR: u32 = 4;
 /// Keys with limits are also measured periodically, since deletions elsewhere can hide their growth.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_FACTOR: u32 = 1_000;
 const AMOUNTS: [fn(Usage) -> u64; 2] = [|usage| usage.bytes, |usage| usage.files];
 
-/// One reading of the disk's free space.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSpace {
     pub free: Usage,
@@ -37,7 +36,7 @@ pub struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Computes the reserve. A file system that reports 0 inodes has no inode limit.
+    /// Computes how much space to keep free. A file system that reports 0 inodes has no inode limit.
     pub fn new(size: Usage, mut free: Usage, may_be_shared: bool) -> Self {
         let (divisor, most) = if may_be_shared { (5, SHARED_RESERVE_MAX) } else { (10, RESERVE_MAX) };
         if size.files == 0 {
@@ -64,13 +63,13 @@ impl DiskSpace {
         AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
     }
 
-    /// Returns the minimum growth for which a key is stopped.
+    /// Returns the least growth of a directory for which its backend is stopped when the disk is nearly full.
     fn step(&self) -> Usage {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// Returns the space available to downloads if `cached` is evicted. They may make the disk critical, so
-    /// that a stopped key can return to clean up. Small keys fit even on a nearly full disk.
+    /// Returns the space available to downloads if `cached` is evicted. That includes most of the reserve, so
+    /// that a key stopped for its size can return to clean up. Small keys fit even on a nearly full disk.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
@@ -101,16 +100,16 @@ pub struct DiskTrend {
     free: Usage,
     /// The sum of all decreases in free space.
     pub consumed: Usage,
-    /// The value of `consumed` at which the next round is due.
+    /// The value of `consumed` at which all running keys are next measured.
     next_round: Usage,
     free_at_baseline: Usage,
-    /// Whether bytes and inodes have stayed critical since the baseline, without much space being freed.
+    /// Whether free bytes, and free inodes, have stayed critically low since the baseline measurement.
     criticals: [bool; 2],
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct RoundResult {
-    /// The index of the key to stop.
+    /// The index of the key whose backend must be stopped for filling the disk.
     pub culprit: Option<usize>,
     pub is_baseline: bool,
 }
@@ -128,7 +127,7 @@ impl DiskTrend {
         }
     }
 
-    /// Returns true if a round is due. The caller must then call [`Self::end_round`] with the same `space`.
+    /// Returns true if all keys are due to be measured. Then call [`Self::end_round`] with the same `space`.
     pub fn begin_round(&mut self, space: DiskSpace) -> bool {
         let is_first = self.next_round == Usage::default();
         let is_due =
@@ -143,7 +142,7 @@ impl DiskTrend {
         is_due
     }
 
-    /// Picks the key to stop from each key's `growths` since the baseline, if keys caused most of the loss.
+    /// Picks the key to stop for filling the disk, if the keys' `growths` explain most of the lost space.
     pub fn end_round(&mut self, space: DiskSpace, growths: &[Usage]) -> RoundResult {
         let lost = self.free_at_baseline.minus(space.free);
         let culprit = AMOUNTS.into_iter().zip(self.criticals).find_map(|(amount, was_critical)| {
@@ -162,7 +161,7 @@ impl DiskTrend {
     }
 }
 
-/// A backend's `max_bytes` and `max_files`. It is a tuple because a note must fit into one sector.
+/// A backend's `max_bytes` and `max_files`. A tuple keeps the working copy's metadata within one sector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyLimits(pub Option<u64>, pub Option<u64>);
 
@@ -185,7 +184,7 @@ pub struct KeyUsage {
     used: Option<Usage>,
     /// The doubled limit of a directory that started oversized, and when that allowance ends.
     clean_up: Option<(Usage, Instant)>,
-    /// The directory's size at the disk's baseline, or at its first measurement.
+    /// The directory's size from which its growth is counted when the disk fills up.
     at_baseline: Option<Usage>,
     /// [`DiskTrend::consumed`] before the last measurement.
     consumed_then: Usage,
@@ -249,7 +248,7 @@ impl KeyUsage {
         Some(format!("its directory has grown to {used} {unit}, and files.{name} is {limit}"))
     }
 
-    /// Returns the directory's growth since the baseline.
+    /// Returns the directory's growth since `at_baseline` was measured.
     pub fn growth(&self) -> Usage {
         self.used.zip(self.at_baseline).map(|(used, before)| used.minus(before)).unwrap_or_default()
     }

@@ -2,9 +2,9 @@
 //!
 //! Invariants:
 //!
-//! 1. A job succeeds only by a pass that began after it had arrived.
+//! 1. A request for a save succeeds only through a pass that began after the request had arrived.
 //! 2. A pass succeeds only if a committed save contains all writes from before the pass began.
-//! 3. After any failure the next pass commits a save, since a commit without a reply may still move the head.
+//! 3. After any failure the next pass commits a save, since an unanswered commit may still have been applied.
 
 use super::backlog::Backlog;
 use super::effect::{FilesEffect, FilesEvent, Logged, SavePlan};
@@ -21,7 +21,8 @@ use tracing::{debug, info, warn};
 /// Delay of the first save if a backend started on unsaved files. A crash loop may never reach its interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
-/// Maximum cooldown after failed captures, in multiples of the failed pass's duration. Less if a job waits.
+/// Maximum pause after failing to read the files, in multiples of the failed attempt's duration. It is
+/// shorter while a request waits for the save.
 const COOLDOWN_FACTOR_MAX: u32 = 32;
 const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 
@@ -29,33 +30,32 @@ const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 #[derive(Debug)]
 pub enum SaverEffect {
     Common(FilesEffect),
-    /// Waits until `not_before`, and then for a job or until `due`. The jobs that have arrived join the pass.
-    /// Yields an `Answer`: whether there are any.
+    /// Waits until `not_before`, and then for a save request or until `due`. The requests that have arrived
+    /// join this save pass. Yields an `Answer`: whether there are any.
     AwaitJobs {
         not_before: Instant,
         due: Instant,
     },
-    /// Yields an `Answer`: whether the working copy may differ from the last capture.
+    /// Yields an `Answer`: whether the working copy may have changed since it was last captured for a save.
     Scan {
         is_exact: bool,
     },
-    /// Schedules a file system sync, so that an idle backend's working copy equals the head after a power
-    /// loss, however long the kernel would have delayed writeback. The note is not marked as synced.
+    /// Schedules a file system sync, so that an idle backend's working copy equals its last save after a
+    /// power loss, however long the kernel would have delayed writeback. The copy is not marked as synced.
     Flush,
     /// Waits for an upload that an earlier backend left running.
     JoinEarlierUpload,
     /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
     Upload(SavePlan),
-    /// Makes a committed save the note's base, so that an older note reveals a rollback. Needs no sync and
-    /// never fails, since a stale base only costs a comparison with the head.
+    /// Records a committed save in the working copy's metadata, so that older metadata reveals a rollback.
+    /// Needs no sync and never fails, since a stale value only costs a comparison with the last save.
     NoteCommit(SaveId),
     /// Counts a failed save, and forces the next pass to write one.
     ForgetCapture,
-    /// Answers the jobs that wait for this pass.
+    /// Answers the requests that wait for this save pass.
     Respond(JobResult),
 }
 
-/// The next step of a save pass.
 #[derive(Default)]
 enum PassPhase {
     #[default]
@@ -80,26 +80,26 @@ pub struct Saver {
     generation: Generation,
     interval: Duration,
     phase: PassPhase,
-    /// When the current pass began, and whether jobs wait for it.
+    /// When the current save pass began, and whether requests wait for it.
     began: Instant,
     is_awaited: bool,
-    /// The earliest and the latest start of the next pass.
+    /// The earliest and the latest start of the next save pass.
     not_before: Instant,
     due: Instant,
-    /// The cached record, which is cleared after a failure.
+    /// The cached record of the key's files, which is cleared after a failure.
     logged: Option<Box<Logged>>,
-    /// An object of the head cannot be read.
+    /// An object of the last committed save cannot be read from the store.
     is_damaged: bool,
-    /// A flush was requested after the last change.
+    /// A file system sync has been requested since the files last changed.
     is_flushed: bool,
     /// The copy's `may_be_unchanged` before the current upload, restored if that writes nothing.
     was_unchanged: bool,
-    /// The number of consecutive failed passes.
+    /// The number of consecutive failed save passes.
     failures: u32,
 }
 
 impl Saver {
-    /// Creates a saver, or returns `None` if the copy is not open. `is_saved` means that it equals the head.
+    /// Creates a saver, unless the working copy is not open. `is_saved` means that it equals the last save.
     pub fn new(key: KeyConfig, copy: &WorkingCopy, is_saved: bool, now: Instant) -> Option<Self> {
         let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
         Some(Self {
@@ -119,7 +119,7 @@ impl Saver {
         })
     }
 
-    /// Returns true while a pass is before its commit, where it can become overdue.
+    /// Returns true while a save is being scanned or uploaded, during which it can become overdue.
     pub fn is_uploading(&self) -> bool {
         use PassPhase::*;
         matches!(self.phase, Scan | Read | Check | Upload | TakeUpload)
@@ -134,7 +134,7 @@ impl Saver {
     ) -> Option<Vec<SaverEffect>> {
         let (phase, effects) = match (std::mem::take(&mut self.phase), outcome) {
             (PassPhase::Stop, _) => return None,
-            // Ignore a failed report, which the next pass retries.
+            // Ignore a failure to report the save's problem. The next save pass retries the report.
             (PassPhase::Report(_) | PassPhase::Reported, Err(failure)) => {
                 debug!(namespace = self.key.namespace, key = self.key.name, "not reported: {failure}");
                 (PassPhase::Wait, vec![])
@@ -191,7 +191,7 @@ impl Saver {
                 (Upload, Vec::from_iter(check.map(SaverEffect::Common)))
             }
             Upload if event.is_yes() => {
-                // Disown the head, so that the close sets this copy aside whatever the backend still writes.
+                // Forget this process's saves, so that the copy is set aside despite any later writes.
                 copy.own_saves = Some(Vec::new());
                 return Err(Failure::Outdated);
             }
@@ -233,7 +233,7 @@ impl Saver {
         })
     }
 
-    /// Ends the pass, and sets the time of the next one.
+    /// Ends the save pass, and sets the time of the next one.
     fn respond(
         &mut self,
         copy: &mut WorkingCopy,

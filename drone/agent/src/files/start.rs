@@ -1,4 +1,4 @@
-//! Makes a key's working copy current and opens its record, before the backend's program starts.
+//! Brings a key's working copy up to date and marks it as open in the Raft log, before the backend starts.
 
 use super::effect::{FilesEffect, FilesEvent, Logged, NextEffects, Tenant};
 use super::failure::{Failure, Result, Retry};
@@ -11,9 +11,10 @@ use holdfast_types::files::{
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
 
-/// A start's timeout for waiting on other drones, in ttls of its key. The claim to a failing home takes one.
+/// How long a start waits for other drones, in ttls of its key. Taking files from a failing drone needs one.
 const TIMEOUT_TTLS: u32 = 3;
-/// Minimum timeout. A claim takes a minute, and after a take-over drones have one ttl to list their copies.
+/// The shortest timeout of a start. Taking the files from a failing drone needs a minute, and after a cluster
+/// takes over a store, its drones have one ttl to list their unsaved files.
 const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
@@ -22,17 +23,16 @@ const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer
 pub struct Prepared {
     generation: Generation,
     head: Option<SaveId>,
-    /// The key resumes without its home drone's unsaved changes.
+    /// The key resumes without the unsaved changes of the lost drone that last ran it.
     pub has_lost_home: bool,
-    /// The time of the files, if a loss or a restore has rolled them back.
+    /// The time that the files date from, if a lost drone or a restore has rolled them back.
     pub as_of_ms: Option<u64>,
-    /// The working copy equals the head, and the record needs no commit.
+    /// The working copy equals the last save, and the files record needs no commit.
     pub is_saved: bool,
     /// A write of the previous backend may still be in flight.
     pub has_stray_writer: bool,
 }
 
-/// The next step of a start.
 #[derive(Default)]
 enum StartPhase {
     #[default]
@@ -45,7 +45,7 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<WorkingCopyVerdict>>),
-    /// Open the record. The flag is true if the key continues from this drone's unsaved working copy.
+    /// Mark the files as open in the Raft log. The flag is true if this drone's unsaved copy is continued.
     Open(Review, bool),
     CheckVerdict(Review),
     OpenNote(Box<Logged>),
@@ -61,7 +61,7 @@ impl StartPhase {
     fn repeated_from(&self) -> Option<Self> {
         match self {
             Self::Vacate => Some(Self::FindBackend),
-            // A retry reuses a downloaded copy, which equals the head unless the head has moved.
+            // A retry reuses a downloaded copy, which is up to date unless another save was committed.
             Self::FindHead | Self::Compare(_) | Self::Verify(_) | Self::Judge(_) => Some(Self::Read),
             Self::Fetch(..) | Self::Open(..) | Self::CheckVerdict(_) => Some(Self::Read),
             Self::NoteMarker(prepared, save) => Some(Self::CommitMarker(*prepared, *save)),
@@ -230,11 +230,11 @@ impl WorkingCopyStart {
     }
 }
 
-/// Fails unless the reply to an `Open` shows the record open for this generation, on this head.
+/// Fails unless the reply to an `Open` shows the files open for this generation, on top of the save `head`.
 fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> Result<()> {
     let record = &after.record;
     Err(match after.log.verdict {
-        // Check the head too: a delayed earlier attempt also yields `Done`, but may have named another head.
+        // Check the last save too: a delayed earlier attempt also yields `Done`, but may have named another.
         Verdict::Done if record.generation == generation && record.head == head => return Ok(()),
         Verdict::Done | Verdict::Changed => Failure::Changed,
         Verdict::Wait => NEWER_FILES,

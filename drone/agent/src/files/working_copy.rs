@@ -8,18 +8,18 @@ use holdfast_types::files::Usage;
 use holdfast_types::files::{FilesRecord, Generation, Here, Save, SaveId, SaveKind};
 use std::time::{Duration, Instant};
 
-/// How often a closed working copy is compared with its record.
+/// How often an unused, saved working copy is compared with the key's record in the Raft log.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// After this many save attempts without a commit, the working copy is judged like an inherited one.
 const OWN_SAVES_MAX: usize = 1_024;
 
 /// Who may write to the working copy. The parent module has the state diagram.
 enum WorkingCopyState {
-    /// The note's backend may still have processes.
+    /// The backend that last had the working copy may still have processes.
     Unverified,
     /// A backend that this process has started is using the working copy.
     Lent,
-    /// The note's backend is gone.
+    /// The backend that last had the working copy is gone.
     Vacant(Box<Vacancy>),
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Vacancy {
     /// Whether a file was still open for writing after the backend's end. `None` until checked.
     pub(super) has_stray_writer: Option<bool>,
     pub(super) final_save: FinalSave,
-    /// The epoch and the record for which a close found nothing left to do.
+    /// The store's epoch and the files record for which the working copy was found to need no more work.
     pub(super) settled: Option<(u64, FilesRecord)>,
 }
 
@@ -48,28 +48,28 @@ pub(super) enum FinalSave {
 pub struct WorkingCopy {
     pub(super) boot: Boot,
     state: WorkingCopyState,
-    /// The note as it is on disk, or `None` without a working copy.
+    /// The working copy's metadata file as it is on disk, or `None` without a working copy.
     pub note: Option<WorkingCopyMeta>,
     /// The number of the key's backends that this process is starting or running.
     pub backends: usize,
     pub backlog: Backlog,
     /// When the last attempt to close the working copy ended.
     pub compared_at: Option<Instant>,
-    /// The record may be open at this drone, regardless of the note.
+    /// The Raft log may list the key's files as open at this drone, whatever the local metadata says.
     pub(super) may_be_open: bool,
     last_attempt: Option<SaveId>,
-    /// The last committed save of a running backend. The note's base may be older.
+    /// The last committed save of a running backend. The metadata file may still name an older one.
     pub(super) last_committed: Option<SaveId>,
-    /// The save ids that this process has allocated since it lent the copy or last committed. `None` if it
-    /// has done neither, or has since found another note.
+    /// The save ids that this process has allocated since it gave the copy to a backend or last committed.
+    /// `None` if it has done neither, or if the copy's metadata file has been replaced since.
     pub(super) own_saves: Option<Vec<SaveId>>,
-    /// The last backend started on a working copy that equalled the head, and no save was uploaded since.
+    /// The last backend started on a working copy that equalled the last save, and none was uploaded since.
     pub(super) may_be_unchanged: bool,
-    /// The head as of the last close.
+    /// The key's last save at the time when the working copy was last closed.
     pub(super) closed_head: Option<Save>,
     /// The last final save failed because of this machine's disk, not the store.
     pub(super) has_disk_failed: bool,
-    /// The store's largest save is damaged after a take-over. The key cannot start until it is replaced.
+    /// The newest save in a store that was taken over is damaged. The key cannot start until it is replaced.
     pub(super) awaits_operator: bool,
 }
 
@@ -101,11 +101,11 @@ impl WorkingCopy {
         }
     }
 
-    /// Replaces the cached note with `found` from disk. An unchanged note keeps its pending sync.
+    /// Replaces the cached metadata with `found` from disk. Unchanged metadata keeps its pending sync.
     pub fn refresh(&mut self, found: Option<WorkingCopyMeta>) {
         let notes = self.note.as_ref().zip(found.as_ref());
         if !notes.is_some_and(|(known, found)| known.facts == found.facts && known.backend == found.backend) {
-            // If the note was rolled back, no later save counts as this process's own.
+            // If the metadata file was rolled back, no later save counts as this process's own.
             let has_gone_back = notes.is_some_and(|(known, found)| found.facts.base < known.facts.base);
             self.own_saves = has_gone_back.then(Vec::new);
             self.last_committed.take_if(|_| has_gone_back);
@@ -128,7 +128,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Forces the next close to reread the files and the record, discarding the last close's result.
+    /// Forces the next attempt to close the working copy to reread the files and their record.
     pub fn check_again(&mut self) {
         if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.settled = None;
@@ -138,14 +138,14 @@ impl WorkingCopy {
         }
     }
 
-    /// Handles a record that the log lists as open or damaged here. Returns true if a close is needed.
+    /// Handles files that the Raft log lists as open or damaged here. Returns true if they need closing.
     pub fn take_listing(&mut self, epoch: u64, record: &FilesRecord) -> bool {
         let is_news = !self.is_settled(epoch, record);
         self.may_be_open |= is_news;
         is_news
     }
 
-    /// Returns true if the check for stray writers, done once after each backend's end, is still due.
+    /// Returns true if the check for files still open for writing, done once after each backend, is due.
     pub fn needs_stray_writer_check(&self) -> bool {
         self.open_note().is_some() && self.vacancy().is_some_and(|it| it.has_stray_writer.is_none())
     }
@@ -169,7 +169,7 @@ impl WorkingCopy {
     }
 
     /// Returns true if `head` is a later save of this working copy that this process does not remember
-    /// making. The note, or the whole machine with its memory, must then have been rolled back.
+    /// making. The copy's metadata, or the whole machine with its memory, must then have been rolled back.
     pub(super) fn has_forgotten(&self, head: Option<Save>) -> bool {
         let (Some(head), Some(own), Some(note)) = (head, &self.own_saves, &self.note) else { return false };
         matches!(head.kind, SaveKind::Running | SaveKind::End)
@@ -202,7 +202,7 @@ impl WorkingCopy {
         self.awaits_save() && self.backlog.setbacks >= SETBACKS_MAX
     }
 
-    /// Returns true if the copy is only a cache, which requires both its note and its record to be closed.
+    /// Returns true if the copy is only a cache: both its metadata and the Raft log must show it as closed.
     pub fn may_be_evicted(&self) -> bool {
         self.is_closed() && self.backends == 0 && self.settled().is_some()
     }
@@ -226,9 +226,9 @@ impl WorkingCopy {
             && (self.settled().is_none() || self.is_due_for_comparison(now))
     }
 
-    /// Returns true if a take-over must wait for this drone to reopen the record of these unsaved files.
+    /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // Without an open note, a start of the earlier epoch may be about to write one.
+        // Even if the copy is not marked as open, a start from the earlier epoch may be about to mark it.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 
@@ -244,7 +244,7 @@ impl WorkingCopy {
         if let WorkingCopyState::Vacant(vacancy) = &self.state { Some(vacancy) } else { None }
     }
 
-    /// Marks the copy as vacant. The caller must have proof that the note's backend is gone.
+    /// Marks the copy as unused. The caller must have proof that its last backend is gone.
     pub(super) fn vacate(&mut self) -> &mut Vacancy {
         match self.state {
             WorkingCopyState::Vacant(ref mut vacancy) => vacancy,
@@ -255,7 +255,7 @@ impl WorkingCopy {
         }
     }
 
-    /// Returns the effect that looks for the note's backend, if that may still be running.
+    /// Returns the effect that looks for the copy's last backend, if that may still be running.
     pub(super) fn find_backend(&self) -> Vec<FilesEffect> {
         let note = if self.vacancy().is_none() { self.open_note() } else { None };
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))

@@ -75,7 +75,6 @@ impl AccountCache {
     }
 }
 
-/// The account files and home directory that must be added to a container.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct AccountChanges {
     passwd: Option<String>,

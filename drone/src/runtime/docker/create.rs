@@ -31,13 +31,12 @@ use tracing::{info, warn};
 
 /// The mount point of a backend's `mount`, the same as in Plane.
 const MOUNT_TARGET: &str = "/plane-data";
-/// The mount point of the key's files.
 const FILES_TARGET: &str = "/data";
 /// The fixed host name of containers with files, since programs write theirs into lock files.
 const FILES_HOST_NAME: &str = "holdfast";
 /// The mount point of the socket's directory. Mounting only the socket would miss the next drone's rebind.
 const SOCKET_TARGET: &str = "/.holdfast";
-/// The mount point of the permit that lets the container start once: see `permit.rs`.
+/// The mount point of the permit, a file without which the container cannot start: see `permit.rs`.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
@@ -203,7 +202,7 @@ pub(super) struct Shown<'a> {
     pub(super) attached: Option<&'a Attached>,
 }
 
-/// Creates the container without starting it, and returns its id. The permit must exist.
+/// Creates the container without starting it, and returns its id. Its start permit file must exist.
 pub(super) async fn container(
     docker: &Docker,
     owner: &Owner,
@@ -278,7 +277,7 @@ pub(super) async fn container(
     if is_isolated || fields.limits != Limits::default() {
         let inspected = ask("inspect the container", ENGINE_MAX, docker.inspect_container(&created.id, None));
         let applied = inspected.await?.host_config.unwrap_or_default();
-        // A refused container cannot start without its permit, and the sweep removes it.
+        // A container that fails this check never gets started, and the periodic sweep removes it.
         enforcement::check(&asked, &applied, is_isolated, machine_has_swap())?;
     }
     Ok(created.id)
@@ -332,7 +331,7 @@ fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) 
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
     env.extend(spec.code_dir.iter().map(|_| (ENV_CODE_DIR.to_owned(), CODE_DIR.to_owned())));
     env.extend(shown.socket_dir.map(|_| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
-    // Listen on IPv6 behind the router, which unlike the engine's proxy does not translate to IPv4.
+    // An isolated container must listen on IPv6, since only the engine's proxy translates that to IPv4.
     let host = if shown.attached.is_some() && spec.address.is_ipv6() { "::" } else { "0.0.0.0" };
     env.insert("HOST".to_owned(), host.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());

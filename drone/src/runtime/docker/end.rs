@@ -29,8 +29,8 @@ pub enum EndError {
     Look(#[from] JoinError),
 }
 
-/// Kills a container, directly and through the engine, until its processes and permit are gone. Does not wait
-/// for the engine. `seen` is true if the container's processes were visible here before.
+/// Kills a container, directly and through the engine, until its processes and its start permit are gone.
+/// Does not wait for the engine. `seen` is true if the container's processes were visible here before.
 pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
     let by_engine = async {
         while let Err(e) = remove(engine, id).await {

@@ -43,7 +43,6 @@ impl Engine {
         &self.socket
     }
 
-    /// Returns the client, or `None` if the engine has not been reached yet.
     pub(super) fn client(&self) -> Option<Docker> {
         self.access.borrow().client.clone()
     }

@@ -63,7 +63,6 @@ async fn follow_size(docker: &Docker, id: &str, mut sizes: watch::Receiver<Termi
     std::future::pending().await
 }
 
-/// Creates the engine's exec instance, and returns its id.
 async fn create(
     docker: &Docker,
     container: &str,

@@ -23,7 +23,7 @@ pub(super) struct ExecStream {
     from: BufReader<UnixStream>,
     /// Without a terminal, the output comes in frames: the stream's number, three zeros, and a length.
     is_framed: bool,
-    /// The stream of the current frame, and its unread bytes.
+    /// The stream number of the current frame, and how many of its bytes are unread.
     stream: u8,
     unread: usize,
     /// The engine could not start the command, and sends the reason as if it were standard output.

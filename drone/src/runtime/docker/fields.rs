@@ -1,4 +1,4 @@
-//! Validates the fields of a container's executable, which are Plane's. Each error names its field.
+//! Validates the fields of a container's executable, which follow Plane's format. Each error names its field.
 
 use super::network::ISOLATED;
 use crate::runtime::mount::{self, MountField};
@@ -13,14 +13,13 @@ const LIMIT_NAMES: [&str; 5] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "memory_limit_bytes", "disk_limit_bytes"];
 /// The kernel's default period of a CPU quota.
 const CPU_PERIOD_US_DEFAULT: i64 = 100_000;
-/// The periods that the kernel accepts.
+/// The CPU quota periods that the kernel accepts.
 const CPU_PERIOD_US: std::ops::RangeInclusive<i64> = 1_000..=1_000_000;
-/// The smallest quota that the kernel accepts.
+/// The smallest CPU quota that the kernel accepts.
 const CPU_QUOTA_US_MIN: i64 = 1_000;
 const IMAGE_BYTES_MAX: usize = 1_024;
 const NETWORK_BYTES_MAX: usize = 256;
 
-/// When to pull the image from its registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PullPolicy {
     IfNotPresent,

@@ -21,7 +21,7 @@ pub(super) struct HeldContainer<'a> {
 }
 
 impl<'a> HeldContainer<'a> {
-    /// Also returns a watch on whether the container is running.
+    /// Creates the tracker, and a watch on whether the container is running.
     pub(super) fn new(
         engine: &'a Engine,
         container: &'a str,
@@ -32,7 +32,7 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Enables `docker cp` if the engine is Docker. Other engines need the missing mount to block a restart.
+/// Enables `docker cp` if the engine is Docker. On others, the missing mount that breaks it blocks restarts.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {

@@ -12,7 +12,7 @@ const KEY_NAMESPACE: &str = "io.holdfast.key.namespace";
 const TOKEN: &str = "io.holdfast.token";
 /// The label with the boot id at the container's creation. No guard survives a reboot.
 const BOOT_ID: &str = "io.holdfast.boot-id";
-/// The label with the backend's directory, which holds the guard's lock and the permit.
+/// The label with the backend's directory, which holds the guard's lock and the container's start permit.
 const DIR: &str = "io.holdfast.dir";
 
 /// The drone that owns a set of containers.

@@ -5,9 +5,8 @@
 //!   container ─macvlan─┴─ trunk ═veth═ router
 //! ```
 //!
-//! In the mode `private`, the kernel passes no frame between the containers, or from them to the machine. So
-//! nothing depends on the engine's firewall rules, and a container's network works from its first
-//! instruction.
+//! In macvlan's mode `private`, the kernel passes no frame between containers, or from them to the machine.
+//! So nothing depends on the engine's firewall rules, and a container's network works from the start.
 
 use super::engine::is_not_found;
 use crate::disk::data_id::boot_id;
@@ -22,11 +21,11 @@ use std::ffi::CString;
 use std::io;
 use tokio::sync::Mutex;
 
-/// The label with the [`link_identity`] of the trunk that a network was created on. An engine that has
+/// The label with the [`link_identity`] of the parent link that a network was created on. An engine that
 /// started while that link was missing, as after a reboot, still lists the network but cannot use it.
 const LINK_LABEL: &str = "io.holdfast.trunk";
 
-/// Creates the network, named after the trunk's link, unless it exists for that same link instance.
+/// Creates the macvlan network, named after its parent link, unless it exists for that same link instance.
 pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineError> {
     static CREATING: Mutex<()> = Mutex::const_new(());
     let _creating = CREATING.lock().await;
@@ -100,7 +99,7 @@ fn request(trunk: &Trunk, link: String) -> NetworkCreateRequest {
 pub(super) fn endpoint(attachment: &Attachment) -> EndpointSettings {
     let [a, b, c, d] = attachment.ipv4.octets();
     EndpointSettings {
-        // Engines before version 25 ignore this field, and derive the same address.
+        // Engines before version 25 ignore this field, but derive the same MAC address from the IP address.
         mac_address: Some(format!("02:42:{a:02x}:{b:02x}:{c:02x}:{d:02x}")),
         ipam_config: Some(EndpointIpamConfig {
             ipv4_address: Some(attachment.ipv4.to_string()),

@@ -82,7 +82,6 @@ use tracing::warn;
 /// Timeout for creating a container: the image pull's timeout plus a minute.
 const MAKE_MAX: Duration = create::PULL_MAX.saturating_add(Duration::from_secs(60));
 
-/// The settings of the Docker runtime.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
     pub socket: PathBuf,
@@ -96,7 +95,7 @@ pub struct DockerConfig {
     pub prune_after: Option<Duration>,
     /// Whether containers join the bridge of `--isolate-containers`.
     pub isolate: bool,
-    /// Set with `--isolate-backends`, which replaces the bridge of `--isolate-containers`.
+    /// The backends' network with `--isolate-backends`, which replaces the bridge of `--isolate-containers`.
     pub isolation: Option<Isolation>,
     /// The user of all containers, as a numeric `UID:GID`, since the image would control what a name means.
     pub backend_user: Option<String>,
@@ -119,7 +118,6 @@ pub struct DockerRuntime {
     accounts: AccountCache,
 }
 
-/// A container that has been created but not started.
 struct MadeContainer {
     id: String,
     /// With `--isolate-backends`, the container's link to the router, which is released on drop.
@@ -235,7 +233,7 @@ impl DockerRuntime {
             let problem = "is for a drone that runs processes; this one runs containers";
             return Err(FieldError::new("executable.command", problem).into());
         };
-        // Create the permit outside the cancellable `make`, or it could appear after its removal.
+        // Create the start permit outside the cancellable `make`, or it could appear after its removal.
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {
@@ -355,7 +353,7 @@ impl DockerRuntime {
         tokio::join!(prove_end(&self.dirs, &id, true), by_engine).0
     }
 
-    /// Creates the backend's directory with a permit in it, and returns the directory.
+    /// Creates the backend's directory with the file that permits its container's start, and returns it.
     async fn make_permit(&self, backend: &str) -> io::Result<PathBuf> {
         let dirs = self.dirs.clone();
         let backend = backend.to_owned();
@@ -367,7 +365,7 @@ impl DockerRuntime {
         spawn_blocking(make).await.map_err(io::Error::other)?
     }
 
-    /// Creates the container and everything that it needs except the permit.
+    /// Creates the container and everything that it needs except its start permit.
     async fn make(
         &self,
         spec: &BackendSpec,
@@ -411,7 +409,7 @@ impl DockerRuntime {
             let completed = self.accounts.complete(&docker, &container).await;
             completed.map_err(|e| io::Error::other(format!("cannot give its user an account: {e}")))?;
         }
-        // Start the backend even if this fails, since it may only need to read the mount.
+        // Start the backend even if it cannot be given the mount, since it may only need to read there.
         if mount.is_some()
             && user.is_none()
             && let Err(e) = self.give_mount_to_image_user(&docker, &container, spec, &fields).await
@@ -423,7 +421,7 @@ impl DockerRuntime {
                 Some(user) => Some(user.to_owned()),
                 None => image_user::numbers(&docker, &container).await?,
             };
-            // Skip this for a container that starts as root, which can change the owners itself.
+            // Leave the files' owner alone if the container starts as root, which can change it itself.
             if let Some(user) = user {
                 files.hand_over(&user).await?;
             }

@@ -44,13 +44,11 @@ pub(super) async fn ensure_isolated(docker: &Docker) -> Result<bool, EngineError
     }
 }
 
-/// Returns whether the network isolates its containers, or `None` if it is missing.
 async fn isolates(docker: &Docker) -> Result<Option<bool>, EngineError> {
     let options = options_of(docker, ISOLATED).await?;
     Ok(options.map(|options| options.get(NO_PEERS.0).is_some_and(|value| value == NO_PEERS.1)))
 }
 
-/// Returns the driver options of `network`, or `None` if it is missing.
 pub(super) async fn options_of(
     docker: &Docker,
     network: &str,

@@ -30,7 +30,7 @@ struct OwnContainer {
     dir: Option<PathBuf>,
     /// The creation time, in Unix seconds.
     created: i64,
-    /// The directory's modification time, which dates the acknowledged end. `None` if it was removed.
+    /// The mtime of the backend's directory, which dates its acknowledged end. `None` if it was removed.
     settled: Option<SystemTime>,
     state: State,
     /// A task of this drone supervises the container.
@@ -76,7 +76,7 @@ async fn list_own(runtime: &DockerRuntime) -> Result<Vec<ContainerSummary>, EndE
     Ok(list.await.map_err(|_| EndError::TooLong)??)
 }
 
-/// Runs one sweep. After an error, an unguarded container may be left.
+/// Kills unguarded containers and removes old ones. After an error, an unguarded container may be left.
 pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     let watched_before = runtime.watched();
     let list = list_own(runtime).await?;

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(30);
-/// Delay from a container's start to its first report.
+/// Delay from a container's start to its first report of resource usage.
 const METRICS_FIRST: Duration = Duration::from_secs(5);
 /// Limit on concurrent statistics requests, over all containers.
 pub(super) const REQUESTS_MAX: usize = 4;
@@ -55,7 +55,6 @@ pub(super) async fn tell_use(
     }
 }
 
-/// Requests one container's usage, once a permit is free.
 async fn ask(docker: &Docker, permits: &Semaphore, container: &str) -> Option<ContainerStatsResponse> {
     let _permit = permits.acquire().await.ok()?;
     // Request a single sample, so that the engine does not wait a second for another.

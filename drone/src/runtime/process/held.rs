@@ -19,15 +19,15 @@ use tracing::{debug, warn};
 
 /// How a backend's processes are contained, as far as the guard has reported.
 enum Contained {
-    /// The guard has not reported it yet.
+    /// The guard has not yet reported whether the backend has a PID namespace.
     Unknown,
-    /// A PID namespace: its init's pid, and a pidfd that is readable once the namespace is empty.
+    /// The backend has a PID namespace. Holds its init's pid, and a pidfd that is readable once it is empty.
     Namespace(i32, OwnedFd),
-    /// A PID namespace for whose init no pidfd could be opened.
+    /// The backend has a PID namespace, but no pidfd could be opened for its init, which has this pid.
     NamespaceByPid(i32),
-    /// The namespace is empty.
+    /// The backend's PID namespace is empty.
     NamespaceGone,
-    /// A plain process tree, without a namespace.
+    /// The backend is a plain process tree, without a PID namespace.
     Tree,
 }
 
@@ -120,7 +120,7 @@ impl<'a> HeldProcesses<'a> {
 
     /// Kills the processes of a dead guard and waits for them. `is_adopted` marks an earlier drone's guard.
     pub(super) async fn end(mut self, is_adopted: bool) -> Left {
-        // An inherited guard's orphans are not reparented to this process, so only marks identify them.
+        // An inherited guard's orphans do not become our children, so only their environment shows them.
         let may_miss = is_adopted && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,

@@ -50,14 +50,12 @@ const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
 /// Timeout for changing the owner of a key's files, during which the key is renewed.
 const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 
-/// A backend's [`Arm::mount_base`] and [`Arm::mount`].
 #[derive(Default)]
 struct Mounts {
     hidden_base: Option<PathBuf>,
     own: Option<PathBuf>,
 }
 
-/// The resources that are set up before a backend's guard is started.
 struct Prepared {
     mounts: Mounts,
     socket: Option<Bound>,
@@ -92,7 +90,7 @@ pub struct ProcessRuntime {
     pub(crate) code_at: Option<PathBuf>,
     /// Whether guards listen for commands.
     pub(crate) takes_commands: bool,
-    /// Set with `--isolate-backends`.
+    /// The backends' network, with `--isolate-backends`.
     pub(crate) isolation: Option<Isolation>,
 }
 
@@ -274,7 +272,7 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
-            // A root drone defaults to root. Any other drone already owns the files that it has downloaded.
+            // A root drone gives the files to root by default. Any other already owns what it downloaded.
             let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
             if let Some((files, user)) = spec.files.as_ref().zip(user) {
                 let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);

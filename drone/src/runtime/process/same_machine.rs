@@ -18,7 +18,7 @@ pub(crate) struct SameMachine {
 }
 
 impl SameMachine {
-    /// Probes which of the two this drone can provide, and warns about the rest.
+    /// Probes whether this drone can provide the fixed path and host name, and warns if it cannot.
     pub fn probe(has_namespaces: bool) -> Self {
         if !has_namespaces {
             warn!(

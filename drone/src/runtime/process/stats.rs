@@ -32,7 +32,6 @@ struct Used {
     file_pages: u64,
 }
 
-/// A snapshot of all processes.
 #[derive(Debug, Default)]
 struct Scan {
     used: HashMap<i32, Used>,
@@ -44,7 +43,7 @@ struct Scan {
 impl Scan {
     fn read() -> Option<Self> {
         let machine = std::fs::read_to_string("/proc/stat").ok()?;
-        // Sum the same fields as a container engine does.
+        // Sum the same CPU time fields of `/proc/stat` as a container engine does.
         let ticks =
             machine.split_ascii_whitespace().skip(1).take(7).filter_map(|field| field.parse::<u64>().ok());
         let mut scan = Self { machine_ticks: ticks.sum(), ..Self::default() };
@@ -88,7 +87,6 @@ impl Scan {
     }
 }
 
-/// Measures all backends of a drone.
 #[derive(Debug, Clone)]
 pub(super) struct Meter {
     began: Instant,
