@@ -5,9 +5,8 @@
 //! controllers/NUMBER       its index, in JSON: the size, and the BLAKE3 hash
 //! ```
 //!
-//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is the time of
-//! the backup in milliseconds since 1970, unless that would not be the largest number. Only one program at a
-//! time may write.
+//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is its time in
+//! milliseconds since 1970, unless that would not be the largest number. Only one writer may run at a time.
 
 use crate::budget::blocking;
 use crate::error::{FilesError, Result};
@@ -22,7 +21,7 @@ use std::os::unix::fs::DirBuilderExt;
 const PART_BYTES: u64 = 4 << 20;
 /// How much to read to get a backup's header: several times the header's size.
 const START_BYTES: u64 = 16 << 10;
-/// Two days of hourly backups.
+/// The most backups of the controllers that are kept: two days' worth, at one per hour.
 const KEPT_MAX: usize = 48;
 
 #[derive(Serialize, Deserialize)]
@@ -52,7 +51,7 @@ fn damaged(number: u64, why: &str) -> FilesError {
 }
 
 impl Store {
-    /// Stores a backup in a claimed store, and returns its number. Reading `backup` may block.
+    /// Stores a backup of the controllers and returns its number. The store must be claimed. May block.
     pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<u64> {
         let objects = self.backup_objects().await?;
         self.create_private(&Folder::Controllers).await?;

@@ -10,7 +10,7 @@ use crate::store::KeyStore;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::HashMap;
 
-/// The earlier save that a new save builds on: its parent or its donor.
+/// The earlier save whose chunks a new save reuses: its parent, or else [`NewSave::donor`].
 #[derive(Default)]
 pub(crate) struct Base {
     /// `None` if no earlier save is reused.
@@ -33,7 +33,7 @@ impl Base {
         self.manifest.as_ref().filter(|manifest| Some(manifest.save.id) == new.parent)
     }
 
-    /// Makes the save that was just written from this catalog the new base.
+    /// Makes the save that was just written from `self.catalog` the base of the next save.
     pub fn advance(&mut self, manifest: Manifest, tail_slot: Option<u32>) {
         tail_slot.inspect(|&slot| self.catalog.inventory.set_object(slot, manifest.own));
         self.manifest = Some(manifest);
@@ -83,7 +83,7 @@ impl KeyStore {
         objects: &[Object],
         new: &NewSave,
     ) -> Result<Vec<ObjectName>> {
-        // Query each object of a running backend's save: there can be so many that a listing takes minutes.
+        // Ask for each object's size: a running backend makes so many objects that listing takes minutes.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
             self.sizes(objects.iter().map(Object::name)).await?
         } else {

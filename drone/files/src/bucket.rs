@@ -1,7 +1,7 @@
 //! The store implementation for a prefix in an S3 bucket, or for a directory.
 //!
-//! Only plain PUT, GET, HEAD, DELETE and listings are used, since S3 servers differ in conditional writes, multipart uploads
-//! and bulk deletion.
+//! Uses only plain PUT, GET, HEAD, DELETE and listings: S3 servers differ in conditional writes, multipart
+//! uploads and bulk deletion.
 
 use crate::error::{FilesError, Result};
 use crate::http;
@@ -144,9 +144,9 @@ impl Bucket {
         Ok(objects.iter().filter_map(|it| Some((it.location.filename()?.to_owned(), it.size))).collect())
     }
 
-    /// Waits for capacity on the link. The returned extensions pass the [`Turn`] to the HTTP transport.
+    /// Waits until the network link has capacity. The extensions pass the [`Turn`] to the HTTP transport.
     async fn turn(&self, payload: Payload) -> (Arc<Turn>, Extensions) {
-        // Don't limit a `file://` store: it reports no progress to which the limit could adapt.
+        // Don't queue a `file://` store's transfers: they report no progress to which a limit could adapt.
         let payload = if self.root.is_some() { Payload::Small } else { payload };
         let turn = Arc::new(self.link.turn(payload).await);
         let mut extensions = Extensions::new();

@@ -16,26 +16,26 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, LazyLock, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A listing above this size (about 5,000 files, or 1 GB of data) needs a share of the tree budget.
+/// A save's listing above this size (about 5,000 files, or 1 GB of data) must reserve memory first.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
-/// A save that reads more files than this leaves megabytes of small allocations behind.
+/// A save of more files than this leaves megabytes of freed heap, which are then returned to the kernel.
 pub(crate) const FEW_FILES: usize = 5_000;
-/// The size of the private buffer that each transfer gets with its slot.
+/// The size of the private buffer that each running transfer has, besides the shared ones.
 pub(crate) const OWN_BUFFER_BYTES: usize = 512 << 10;
 /// The limit on the shared buffer memory that one transfer may hold.
 const TRANSFER_BUFFER_BYTES: usize = 20 << 20;
 const LANE_BUFFER_BYTES: usize = 40 << 20;
-/// A lane's budget for listings, by stored size. They take several times as much in memory.
+/// The memory budget for saves' listings in one [`Lane`], by stored size. In memory they take far more.
 const LANE_TREE_BYTES: usize = 32 << 20;
 
 pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, Some(LANE_TREE_BYTES)));
-/// Saves of running backends: many slots, as most are small, and no tree budget, as trees stay in memory.
+/// The lane for saves of running backends. It has many slots, since most of these saves are small, and no
+/// budget for listings, since theirs stay in memory anyway.
 pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, None));
 pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
-/// A reservation of buffer memory.
 pub(crate) struct Permit {
-    /// Taken from the transfer's private buffer, or from its limit on shared buffers.
+    /// The part that counts against the transfer's private buffer, or against its limit on shared buffers.
     own: OwnedSemaphorePermit,
     shared: Option<Share>,
 }
@@ -70,7 +70,7 @@ impl Lane {
         }
     }
 
-    /// Waits for a slot. Dropping the second value cancels the transfer's blocking threads.
+    /// Waits until this lane admits a transfer. Dropping the second value cancels its blocking threads.
     pub async fn enter(&'static self, key: &KeyStore, progress: &Progress) -> (Arc<Transfer>, CancelOnDrop) {
         return_large_buffers_to_the_kernel();
         let (namespace, _) = key.names();
@@ -135,7 +135,7 @@ impl Transfer {
         if self.cancelled.load(Relaxed) { Err(cancelled()) } else { Ok(()) }
     }
 
-    /// Waits until the throttle admits a pack of this size. One that fits `own_buffer` is exempt.
+    /// Waits until the namespace's throttle admits `bytes`. Data that fits the private buffer is exempt.
     pub async fn pace(&self, load: Load, bytes: usize) -> ThrottlePermit {
         if bytes <= OWN_BUFFER_BYTES {
             return ThrottlePermit::default();
@@ -167,7 +167,7 @@ impl Transfer {
         Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
     }
 
-    /// Tries to reserve tree memory, once per transfer. On false, wait with [`Self::allow_large_tree`].
+    /// Tries to reserve a listing's memory, once per transfer. On false, call [`Self::allow_large_tree`].
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
         let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;
@@ -175,7 +175,7 @@ impl Transfer {
         shares.try_acquire(&self.namespace, bytes).is_some_and(|share| self.large_tree.set(share).is_ok())
     }
 
-    /// Waits for a share of the tree budget. The caller must hold no buffer, or it could deadlock.
+    /// Waits for the memory for a large listing. The caller must hold no buffer, or it could deadlock.
     pub async fn allow_large_tree(&self, bytes: usize) {
         if let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) {
             let share = self.lane.wait(&self.progress, shares.acquire(&self.namespace, bytes)).await;

@@ -1,8 +1,9 @@
-//! Reads the changed files, which together with the mirror form a snapshot of the directory at one instant.
+//! Reads a directory's changed files. With the tracker's metadata, they form a snapshot of one instant.
 //!
 //! A program can notice being stopped, so a capture first tries to run without stopping it:
 //!
-//! 1. It reads the stamps, and makes sure that any later system call that changes an inode moves its stamp.
+//! 1. It reads each inode's *stamp* (its times, size and other metadata), and makes sure that any later
+//!    system call that changes the inode moves its stamp.
 //! 2. It checks that no file to be read is memory-mapped, since a write to an existing mapping may not move
 //!    the stamp. That check can miss a mapping that is being moved, so it also flushes the files.
 //! 3. It reads the stamps again. If none has moved, the snapshot's instant is the start of this step.
@@ -34,26 +35,27 @@ use std::time::{Duration, Instant};
 const STOPPED_BYTES_MAX: u64 = 16 << 20;
 /// The cost of opening a file, as the number of bytes that could be read in the same time.
 const OPEN_BYTES: u64 = 16 << 10;
-/// Above this cost of rereading doubtful files, a writeback and a check of the writers' mappings is cheaper.
+/// Up to this cost, rereading files that may have changed unnoticed is cheaper than flushing them and
+/// checking the writers' memory mappings.
 pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
-/// A file above this size is read ahead only if the stop then need not read it again.
+/// A larger file is read before the backend is paused only if it need not be reread during the pause.
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROUNDS_MAX: usize = 4;
 const STOPS_MAX: usize = 5;
-/// Work during a stop is aborted this long before the stop times out.
+/// A capture aborts its work this long before the guard's pause of the backend times out.
 const STOP_MARGIN: Duration = Duration::from_millis(100);
-/// The pauses between attempts to capture without a stop. They let a burst of writes end.
+/// The waits between attempts to capture while the backend runs. They let a burst of writes end.
 const RETRY_PAUSES: [Duration; 4] =
     [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(1), Duration::from_millis(2)];
-/// Once the attempts without a stop have taken this long, only retries without a pause are made.
+/// After this long, an attempt to capture while the backend runs is retried only if that needs no wait.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
-/// After failed attempts, captures go straight to a stop for this multiple of the time that was wasted.
+/// If capturing a running backend fails, captures pause it at once for this multiple of the time wasted.
 const COOLDOWN_FACTOR: u32 = 16;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
 /// From this many files on, checking the writers for direct I/O is cheaper than rereading at the next save.
 const TRUSTED_FILES_MIN: usize = 8;
 
-/// The outcome of an attempt to capture without a stop.
+/// The outcome of an attempt to capture without stopping the backend.
 #[derive(PartialEq, Eq)]
 enum Attempt {
     Captured,
@@ -72,7 +74,7 @@ pub(crate) trait Sink {
     fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()>;
 }
 
-/// Packs chunks directly. A directory without writers needs no spool.
+/// Packs chunks as they are read. Without writers to keep waiting, they need not be buffered first.
 impl Sink for Packer {
     fn step(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes)
@@ -137,13 +139,13 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The files that were read. Without a memo, it leaves out those that have exactly their saved extents.
+    /// The files that were read. If `memo` is `None`, omits those whose extents equal the saved ones.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
     data_bytes: u64,
     spare_extents: Option<usize>,
-    /// Large files that change too often to be worth reading before the stop.
+    /// Large files that change too often to be worth reading before the backend is paused.
     busy: BTreeSet<Id>,
 }
 
@@ -173,7 +175,7 @@ impl<'a> Capture<'a> {
 
     /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
     ///
-    /// Until `cooldown_until`, goes straight to a stop, so that a busy backend seldom pays for both ways.
+    /// Until `cooldown_until`, pauses the backend at once, so that a busy one seldom pays for both methods.
     pub fn run(
         &mut self,
         writers: &dyn Writers,
@@ -197,7 +199,7 @@ impl<'a> Capture<'a> {
         cost(self.tracker, &self.tracker.changes.unread) > STOPPED_BYTES_MAX
     }
 
-    /// Tries to capture while the writers run, with retries. Returns false if a stop is needed.
+    /// Tries to capture while the writers run, with retries. Returns false if they must be stopped.
     fn without_stop(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<bool> {
         let began = Instant::now();
         let mut attempt = self.while_running(writers, sink)?;
@@ -212,7 +214,7 @@ impl<'a> Capture<'a> {
         Ok(attempt == Attempt::Captured)
     }
 
-    /// Makes one attempt to capture without a stop. The tracker must have just been refreshed.
+    /// Makes one attempt to capture while the writers run. The tracker must have just been refreshed.
     fn while_running(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<Attempt> {
         if !self.tracker.settle_stamps(&mut || sink.step(0))? {
             return Ok(Attempt::Conflict);
@@ -255,7 +257,7 @@ impl<'a> Capture<'a> {
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
             if stop > 1 {
-                // Only the read-ahead runs at low priority, since the backend waits for the stop itself.
+                // Only this reading ahead has low priority: the backend waits for the reads during its pause.
                 let sink = &mut Spooling { spool, transfer, until: None };
                 yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
             }
@@ -273,7 +275,7 @@ impl<'a> Capture<'a> {
             failure = match captured {
                 Ok(true) => return Ok(()),
                 Ok(false) => FilesError::Disk("its files keep changing while the backend is stopped".into()),
-                // Give up: the next stop would have to read the same busy files again.
+                // Give up: pausing the backend again would run out of time on the same changing files.
                 Err(error) if cost(self.tracker, &self.busy) > STOPPED_BYTES_MAX => return Err(error),
                 Err(error) => error,
             };
@@ -328,7 +330,8 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Returns false if another stop is needed. `quiescent` gets the files whose stamps this stop validates.
+    /// Captures while the writers are stopped, or returns false if they must be stopped once more.
+    /// `quiescent` gets the files to pass to [`Tracker::quiesce`].
     fn while_stopped(
         &mut self,
         sink: &mut dyn Sink,

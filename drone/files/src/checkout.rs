@@ -28,7 +28,7 @@ const LISTING: &str = "listing";
 const LISTING_VERSION: u8 = 1;
 const LISTING_BYTES_MAX: usize = 2 * PAGES_BYTES_MAX;
 
-/// The version, the slots, and the fields of [`Pages`].
+/// A checkout's `listing` file: its format version, the save's objects, and the fields of [`Pages`].
 type StoredListing = (u8, Vec<Option<Object>>, Vec<(Chunk, usize)>, Vec<(Chunk, Vec<u8>)>);
 
 pub(crate) fn write_listing(dir: &Path, slots: &Slots, pages: &Pages) -> Result<()> {

@@ -23,8 +23,7 @@ pub(crate) fn is_zeros(data: &[u8]) -> bool {
     data == &ZEROS[..data.len()]
 }
 
-/// The first half of a BLAKE3 hash. Keys share no chunks, so an attacker who spends 2^64 steps on a collision
-/// can only corrupt their own files.
+/// The first half of a BLAKE3 hash. Keys share no chunks, so a collision (2^64 steps) hurts only its forger.
 pub(crate) type Hash = [u8; 16];
 
 pub(crate) fn hash(data: &[u8]) -> Hash {
@@ -32,12 +31,11 @@ pub(crate) fn hash(data: &[u8]) -> Hash {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// An object that holds chunks.
 #[derive(Debug, Clone, Copy, Encode, Decode)]
 pub(crate) struct Object {
     pub save: SaveId,
     pub part: u32,
-    /// The offset of the first chunk. It is 0 in a pack, unless a fork made the pack from a manifest.
+    /// The offset of the first chunk. It is 0 unless the object is a manifest, or a fork's copy of one.
     pub start: u32,
     /// The total length of the chunks, which extend to the end of the object.
     pub len: u32,
@@ -64,7 +62,7 @@ pub(crate) struct Chunk {
     pub slot: u32,
     /// The offset from the object's first chunk.
     pub offset: u32,
-    /// Less than `len` if the chunk is compressed.
+    /// The chunk's size in the store, which is less than `len` if it is compressed.
     pub stored_len: u32,
 }
 

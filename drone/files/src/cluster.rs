@@ -35,7 +35,7 @@ pub const OCTETS: &str = "application/octet-stream";
 /// The response header with an object's size, or [`MISSING`]. A bare 404 could come from a proxy.
 pub const SIZE_HEADER: &str = "x-holdfast-object-size";
 pub const MISSING: &str = "missing";
-/// How long a controller may wait for the replicas.
+/// How long a controller may wait for the other controllers' replicas of the built-in store.
 pub const COPIES_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A controller that is silent for this long during a request gets a readiness probe.
@@ -55,8 +55,7 @@ const RETURN_INTERVAL: Duration = Duration::from_secs(10);
 pub struct ClusterAccess {
     pub tls: ClientTls,
     pub members: Members,
-    /// This machine's address. A controller there is preferred, since its replica is read without the
-    /// network.
+    /// This machine's address. A controller there is preferred, since its replica is read locally.
     pub near: Option<IpAddr>,
 }
 
@@ -120,7 +119,7 @@ impl Reply {
             || self.status == StatusCode::INSUFFICIENT_STORAGE
     }
 
-    /// Returns true if a replica that the majority needs is still catching up.
+    /// Returns true if the request failed because a store replica needed for a majority is catching up.
     fn is_busy(&self) -> bool {
         serde_json::from_slice::<serde_json::Value>(&self.body).is_ok_and(|body| body["code"] == "Overloaded")
     }

@@ -20,13 +20,13 @@ const DELETIONS_MAX: usize = 16;
 pub struct Garbage {
     /// Manifests come first, so that an interrupted collection never leaves a manifest without its packs.
     pub objects: Vec<ObjectName>,
-    /// The time until the next save expires, or `None` if the anchor retains no other save.
+    /// The time until the next of the key's earlier saves expires, or `None` if none is retained.
     pub more_in_ms: Option<u64>,
 }
 
 impl KeyStore {
-    /// Deletes the [garbage](Self::garbage) of an anchor that was the head at least an hour ago, for as long
-    /// as this cluster owns the store. Returns [`Garbage::more_in_ms`].
+    /// Deletes the [garbage](Self::garbage) older than `anchor`, a save that was the key's latest at least an
+    /// hour ago, for as long as this cluster owns the store. Returns [`Garbage::more_in_ms`].
     pub async fn collect(
         &self,
         anchor: SaveId,
@@ -54,8 +54,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Finds the objects older than `anchor` that neither it, nor a save that it keeps at `as_of_ms`, nor a
-    /// `named` or later save needs. `named` must be from when the anchor was the head, or later.
+    /// Finds the objects older than the save `anchor` that neither it, nor a save that it keeps at
+    /// `as_of_ms`, nor a checkpoint (`named`) or later save needs. Read `named` after `anchor`'s commit.
     pub async fn garbage(
         &self,
         anchor: SaveId,
@@ -87,7 +87,7 @@ impl KeyStore {
                 Err(FilesError::Damaged(_)) if present.contains(&id) => {
                     garbage.retain(|object| object.save > id)
                 }
-                // A record restored from a backup can name a checkpoint that has been deleted since.
+                // A cluster restored from a backup can name a checkpoint that has been deleted since.
                 Err(FilesError::Damaged(_)) => {}
                 result => result?,
             }

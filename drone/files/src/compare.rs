@@ -60,7 +60,7 @@ impl KeyStore {
         progress: &Progress,
         test: Test,
     ) -> Result<bool> {
-        // Use the download lane: a backend's start may wait for this, so it must not queue behind saves.
+        // Count as a download: a backend's start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
         let mut catalog = match self.catalog(id, &transfer).await {
             Err(FilesError::Damaged(_)) => return Ok(false),

@@ -30,7 +30,6 @@ pub struct Source<'a> {
     pub objects_at_once: usize,
 }
 
-/// The result of [`KeyStore::complete`].
 #[derive(Debug, Clone)]
 pub struct Completed {
     pub save: Save,
@@ -45,7 +44,7 @@ impl Completed {
         retention::kept(&self.save, &self.earlier, now_ms, keep_ms).iter().map(|(save, _)| save.id).collect()
     }
 
-    /// Returns the deletion at which this save's history begins, if any.
+    /// Returns the save that records the deletion of the key's files, if this save's history begins with one.
     pub fn deletion(&self) -> Option<Save> {
         self.earlier.iter().find(|save| save.kind == SaveKind::Delete).copied()
     }

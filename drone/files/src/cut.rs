@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_128;
 
 const SPLITS_MAX: usize = 16;
-/// 8 MiB of blocks: twice the size at which SQLite restarts its write-ahead log.
+/// The most blocks of a file that stay split: 8 MiB, twice the size at which SQLite restarts its WAL.
 const SPLIT_BLOCKS_MAX: usize = 128;
 const PIECES_PER_BLOCK: usize = BLOCK_BYTES / PIECE_BYTES;
 const MEMO_BLOCKS_MAX: usize = 2 * SPLIT_BLOCKS_MAX;

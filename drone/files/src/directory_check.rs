@@ -14,11 +14,11 @@ const SCRATCH_PREFIX: &str = ".holdfast-check-";
 /// A directory's purpose, which determines the operations needed beyond fsync, rename and `flock`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectoryUse {
-    /// RocksDB takes `fcntl` locks, and makes snapshots of hard links.
+    /// A controller's data. RocksDB takes `fcntl` locks, and makes snapshots out of hard links.
     Controller,
-    /// A fork of a key's files consists of hard links.
+    /// A replica of the built-in store, which forks a key's files by making hard links.
     BuiltInStore,
-    /// Guards listen on Unix sockets.
+    /// A drone's data. The guards of its backends listen on Unix sockets there.
     Drone,
 }
 

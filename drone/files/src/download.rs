@@ -201,7 +201,7 @@ impl Target {
         Ok(open_in(dir, self.tree.name(entry), OFlags::WRONLY)?.into())
     }
 
-    /// Writes the manifest's own blocks if the first response included them, and frees its buffer.
+    /// Writes the manifest object's own file data if `prefix`, its fetched start, has it. Frees `prefix`.
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
         let manifest = ObjectName { save: id, part: 0 };

@@ -19,10 +19,10 @@ use std::collections::HashMap;
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
 /// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
-/// Bounds the memory and requests that a forged listing can cost. Real leaves average a kilobyte or more.
+/// Bounds the memory and requests that a forged listing can cost. Real pages average a kilobyte or more.
 const PAGES_MAX: usize = 100_000;
 
-/// The first bytes of a manifest object, with their share of the budget.
+/// The first bytes of a manifest object, with their memory reservation.
 pub(crate) type Prefix = Option<(Bytes, Permit)>;
 
 /// A cache of verified listing pages, by hash.
@@ -202,7 +202,7 @@ impl KeyStore {
     }
 }
 
-/// Reserves memory for `bytes` of a listing and returns the prefix, which is dropped before any wait.
+/// Reserves memory for `bytes` of a listing, and returns `prefix`'s data. Frees `prefix` if it must wait.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-/// The minimum wait before a hedge, as AWS advises for small requests.
+/// The minimum wait before a duplicate request is sent, as AWS advises for small requests.
 const WAIT_MIN: Duration = Duration::from_secs(2);
 /// The longest that an overdue request may go without progress before it counts as stalled.
 const QUIET_MAX: Duration = Duration::from_secs(10);
-/// Uploads of at least this size are used to estimate the link's rate, and their hedges are limited.
+/// Uploads of at least this size are used to estimate the link's rate, and are duplicated sparingly.
 const LARGE_BYTES: u64 = 256 << 10;
 const LARGE_HEDGES_MAX: usize = 2;
 

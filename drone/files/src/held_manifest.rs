@@ -1,7 +1,7 @@
 //! Keeps a small save out of the store, so that the drone can send it together with its commit.
 //!
-//! A save with packs is never held: it must be complete in the store even if its backend ends first, or the
-//! next save could not reuse them.
+//! Only a save that consists of its manifest alone is held back. A larger one must be complete in the store
+//! even if its backend ends first, or the next save could not reuse its data.
 
 use bytes::Bytes;
 use parking_lot::Mutex;

@@ -30,8 +30,8 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Returns true if `older` is a late upload by a home that the resume `next` abandoned. A resume has the time
-/// of its source.
+/// Returns true if `older` is a late upload by a lost drone, newer than the save that `next` resumed from. A
+/// resume has the `as_of_ms` of that save.
 fn was_given_up(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
@@ -61,8 +61,8 @@ impl KeyStore {
         Ok(self.manifest(id).await?.save)
     }
 
-    /// Returns the head and the saves that it retains at `now_ms`, newest first. A head with a damaged
-    /// manifest is left out, unless it is `logged_head`, the last save that the cluster has committed.
+    /// Returns the key's latest save, `head`, and the saves that it retains at `now_ms`, newest first. If its
+    /// manifest is damaged, `head` is left out unless it is `logged_head`, the last committed save.
     pub async fn history(
         &self,
         head: SaveId,
@@ -77,7 +77,7 @@ impl KeyStore {
         Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
     }
 
-    /// Omits saves with missing objects. A backup keeps earlier manifests only for their blocks.
+    /// Omits saves with missing objects: a backup may have an old manifest only for the file data in it.
     pub async fn without_incomplete(&self, saves: &[Save]) -> Result<Vec<Save>> {
         let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
         let mut complete = Vec::new();
@@ -91,7 +91,7 @@ impl KeyStore {
         Ok(complete)
     }
 
-    /// Returns the head and the earlier saves that it lists, newest first, working around damage.
+    /// Returns the save `head` and the earlier saves that it lists, newest first, working around damage.
     pub(crate) async fn lineage(&self, head: SaveId, logged_head: Option<Save>) -> Result<Vec<Save>> {
         match self.manifest(head).await {
             Err(FilesError::Damaged(_)) => {}

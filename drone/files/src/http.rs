@@ -116,8 +116,8 @@ impl HttpConnector for Connector {
     }
 }
 
-/// The HTTP transport. Callers pass a [`Turn`] in the request's extensions, since waiting for one here would
-/// let the request's signature expire.
+/// The HTTP transport. Callers first wait for a [`Turn`] on the network link and pass it in the request's
+/// extensions, since waiting here would let the request's signature expire.
 #[derive(Debug)]
 struct Transport {
     client: MeteredClient,
@@ -253,7 +253,7 @@ fn host_of(uri: &http::Uri) -> String {
 }
 
 /// Classifies an error in a response's body. A stall here is retried, since the store is alive. A stall
-/// before the response is not, since that request was already hedged.
+/// before the response is not, since a duplicate of that request was already sent.
 fn body_error(host: &str, error: &SendError) -> HttpError {
     match error {
         SendError::Stalled(stall @ Stall::Silent(_)) => {

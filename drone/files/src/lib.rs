@@ -1,8 +1,7 @@
 //! Saves a key's directory to an object store and restores it. This crate does not depend on Raft.
 //!
-//! A save is a listing of entries whose files are cut into *chunks*. New chunks are uploaded in *packs*, and
-//! the *manifest*, which is written last, leads to the listing. `docs/internals/files-format.md` describes
-//! the bytes.
+//! A save is a listing of entries whose files are cut into *chunks*. New chunks are uploaded in *packs*. The
+//! *manifest*, written last, leads to the listing. See `docs/internals/files-format.md`.
 //!
 //! ```text
 //!   directory ──tracker: what has changed──▶ capture ──▶ catalog ──finish──▶ packer ──upload──▶ store

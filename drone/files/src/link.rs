@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often progress is sampled. A request that ends sooner is never sampled.
 const TICK: Duration = Duration::from_millis(100);
-/// Progress below this many bytes is ignored, so that a hedge's headers do not count as progress.
+/// Progress below this many bytes is ignored, so that a duplicate request's headers do not count.
 const STEP_BYTES_MIN: u64 = 4 << 10;
 
 #[derive(Debug, Default)]
@@ -65,13 +65,13 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// `read` returns `None` while there is no connection.
+    /// Creates a meter. `read` returns `None` while there is no connection.
     pub fn new(read: impl Fn() -> Option<Delivery> + Send + Sync + 'static) -> Self {
         Self { read: Box::new(read), noted: None, due: Instant::now() + TICK }
     }
 }
 
-/// A request's admission to the link, shared by all its attempts.
+/// A request's permission to use the network link to the store, shared by all its attempts.
 #[derive(Debug)]
 pub(crate) struct Turn {
     link: Arc<Link>,

@@ -1,4 +1,4 @@
-//! Saves a directory repeatedly while a backend writes to it, and detects changes without a stop.
+//! Saves a directory repeatedly while a backend writes to it, and detects changes without pausing it.
 
 use crate::base::Base;
 use crate::budget::{FEW_FILES, LIVE_SAVES, cancelled, release_free_memory, yielding};
@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 /// How often saves verify that the objects they reuse still exist, since one lost object ruins them all.
 const CHECK_INTERVAL_MS: u64 = 60_000;
-/// The most objects that one save checks. A response may be waiting for the save.
+/// The most objects whose existence one save checks, since a client's response may wait for the save.
 const CHECKED_OBJECTS_MAX: usize = 64;
 /// If the directory changes during this many scans in a row, it counts as changed.
 const SCANS_MAX: usize = 4;
@@ -39,11 +39,11 @@ const SCANS_MAX: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accuracy {
     Exact,
-    /// A file with an untrusted stamp that changes back and forth during the call can look unchanged.
+    /// A file whose timestamps can't be trusted may look unchanged if it changes back and forth meanwhile.
     Inexact,
 }
 
-/// The state of a working copy in use and its last save. Clones share it; one operation runs at a time.
+/// Tracks and saves a running backend's directory. Clones share the state; one operation runs at a time.
 #[derive(Clone)]
 pub struct LiveFiles {
     state: Arc<Mutex<LiveState>>,
@@ -59,7 +59,7 @@ struct LiveState {
     base: Option<Base>,
     audit: AuditCursor,
     memo: PieceMemo,
-    /// Until this time, captures go straight to a stop.
+    /// Until this time, a capture pauses the backend without first trying to read while it runs.
     cooldown_until: Instant,
 }
 
@@ -120,7 +120,7 @@ impl LiveFiles {
         self.must_save.load(Relaxed) || state.is_unchanged(accuracy, writers) != Ok(true)
     }
 
-    /// Looks for missed changes for about `within`. Blocks. Returns true when a full pass has ended.
+    /// Looks for changes that tracking missed, for about `within`. Blocks. Returns true after a full pass.
     pub fn audit(&self, within: Duration) -> bool {
         let began = Instant::now();
         let LiveState { tracker, base, audit, .. } = &mut *block_on(self.state.lock());
@@ -157,8 +157,8 @@ impl LiveFiles {
         Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
     }
 
-    /// Returns true if no inode's stamp has moved since the directory equalled its last save. Does not rely
-    /// on watches. The backend must have ended. Blocks, but reads no file.
+    /// Returns true if no inode's metadata has changed since the directory equalled its last save. Does not
+    /// rely on inotify. The backend must have ended. Blocks, but reads no file.
     pub fn is_untouched(&self) -> bool {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         if base.is_some() || self.must_save.load(Relaxed) {
@@ -173,7 +173,7 @@ impl LiveFiles {
         is_complete && !tracker.changes.are_any() && tracker.changes.doubtful.is_empty()
     }
 
-    /// Returns true if a live save has run, so that there are assumptions to audit. Blocks.
+    /// Returns true if a save was made while the backend ran, which may have missed changes. Blocks.
     pub(crate) fn has_saved(&self) -> bool {
         block_on(self.state.lock()).tracker.changes.base.is_some()
     }
@@ -263,13 +263,13 @@ impl LiveState {
         Ok(false)
     }
 
-    /// Rereads the doubtful files. Returns false if one differs from the save, or can't be checked live.
+    /// Rereads files that may have changed unnoticed. Returns false if one differs or can't be checked live.
     fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.outlast_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // An inexact scan always checks the writers: no response waits for it, and it saves later rereads.
+        // An inexact scan always inspects the writers: no client waits for it, and it saves later rereads.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = Witness::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -299,7 +299,7 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory moves: the baseline needs stamps that were read after the locations.
+            // Rescan until no directory moves: a stamp proves a path unchanged only if read after the path.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;

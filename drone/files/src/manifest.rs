@@ -13,7 +13,7 @@ use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use std::fmt::Display;
 use std::ops::Range;
 
-/// How much of a manifest the first request reads, if the caller does not need its blocks.
+/// How much of a manifest the first request reads, if the caller does not need the file data in it.
 pub(crate) const FIRST_READ_BYTES: usize = 256 << 10;
 /// Limits the encoded tree and the memory for decoding it. The largest allowed tree takes 42 MiB.
 pub(crate) const TREE_BYTES_MAX: usize = 48 << 20;
@@ -37,7 +37,7 @@ pub struct NewSave {
     pub id: SaveId,
     pub kind: SaveKind,
     pub parent: Option<SaveId>,
-    /// An uploaded but uncommitted child of the same parent, whose blocks are reused instead of the parent's.
+    /// An uploaded but uncommitted save with the same parent, whose data is reused instead of the parent's.
     pub donor: Option<SaveId>,
     /// The last committed save, if the writer knows it. Used only if the parent's manifest is damaged.
     pub logged_head: Option<Save>,
@@ -52,9 +52,9 @@ pub struct NewSave {
 
 /// The listing of a new save, with the objects that it refers to.
 pub(crate) enum NewListing {
-    /// Format 1. The index after the last of `objects` refers to the manifest's tail.
+    /// Format 1. The object index `objects.len()` refers to the chunks at the end of the manifest itself.
     Whole { objects: Vec<Object>, tree: Bytes },
-    /// Format 2. `slots[tail_slot]` is `None`.
+    /// Format 2. `slots[tail_slot]` is `None`, and stands for the manifest itself.
     Paged { slots: Vec<Option<Object>>, tail_slot: u32, index: Vec<Chunk> },
 }
 
@@ -67,7 +67,6 @@ struct Summary<Rest> {
     rest: Rest,
 }
 
-/// The fields of a summary that are specific to format 1.
 #[derive(Encode, Decode)]
 struct WholeSummary {
     objects: Vec<Object>,
@@ -76,7 +75,6 @@ struct WholeSummary {
     tail_len: u32,
 }
 
-/// The fields of a summary that are specific to format 2.
 #[derive(Encode, Decode)]
 struct PagedSummary {
     slots: Vec<Option<Object>>,

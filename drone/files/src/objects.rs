@@ -93,7 +93,7 @@ pub trait Objects: Send + Sync {
     /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// Stores the manifest that completes a save. Other manifests are stored only for their chunks.
+    /// Stores the manifest that completes a save, unlike a manifest that is copied only for its chunks.
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }

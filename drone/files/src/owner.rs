@@ -13,10 +13,10 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-/// The prefix of the retention object's name, before `EPOCH-KEEP_MS`. Version 0.5 prints it as a hint.
+/// The name prefix of the object that records a backup's retention. Version 0.5 prints it as a hint.
 const RETENTION_PREFIX: &str = "00000000000000000000-upgrade-holdfast-to-continue-this-backup-";
 
-/// The claimant of a store's largest epoch.
+/// The owner of a store: the cluster that has claimed the largest epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Owner {
     Nobody,
@@ -76,8 +76,7 @@ impl Store {
         Ok(owner)
     }
 
-    /// Writes a claim, and returns the resulting owner, which may be another cluster. Only this creates the
-    /// directory of a `file://` store.
+    /// Claims the store and returns its owner, maybe another cluster. Only this creates a `file://` store.
     pub async fn claim(&self, cluster_id: &str, epoch: u64) -> Result<Owner> {
         self.create().await?;
         let (name, text) = claim_object(cluster_id, epoch);

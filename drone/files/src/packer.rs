@@ -12,7 +12,7 @@ use zstd::bulk::Compressor;
 
 /// A listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
-/// The tree budget for a large listing of unknown size. One namespace can hold two, and another a third.
+/// The memory reserved for a large listing of unknown size. The budget fits three, two per namespace.
 const LARGE_LISTING_BYTES: usize = 10 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
@@ -24,7 +24,7 @@ pub(crate) struct Pack {
 
 pub(crate) struct Packer {
     pub transfer: Arc<Transfer>,
-    /// `None` in format 1, which has no compression.
+    /// The zstd compressor. `None` in save format 1, which has no compression.
     compressor: Option<Compressor<'static>>,
     pack: Option<(Pack, u32)>,
     last_sent: ObjectName,
@@ -43,7 +43,6 @@ impl Packer {
         Self { transfer, compressor: None, pack: None, last_sent, uploads, steps: 0 }
     }
 
-    /// Enables compression for later chunks.
     pub fn compress(&mut self) {
         self.compressor = Compressor::new(ZSTD_LEVEL).ok();
     }
@@ -54,7 +53,7 @@ impl Packer {
         if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// Counts a name or block of a full save. Waits for tree budget once the listing has become large.
+    /// Counts a name or block of a full save. Once the listing is large, waits for memory for it.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
         if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {
@@ -100,7 +99,7 @@ impl Packer {
         self.step(0).map(|()| chunk)
     }
 
-    /// Takes the current pack and its slot. Frees its unused memory, so that more saves can upload at once.
+    /// Takes the current pack and its object index. Frees its spare memory, so more saves can upload at once.
     pub fn take_pack(&mut self) -> Option<(Pack, u32)> {
         let (mut pack, slot) = self.pack.take()?;
         pack.bytes.shrink_to_fit();

@@ -13,7 +13,7 @@ struct Counters {
     done: u64,
     total: u64,
     steps: u64,
-    /// While the transfer is queued: the step counter of its lane, and that counter's last value.
+    /// While the transfer is queued: the step counter of the transfers ahead of it, and its last value.
     behind: Option<(&'static AtomicU64, u64)>,
 }
 

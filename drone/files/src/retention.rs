@@ -4,8 +4,8 @@
 //! at the time of the save before it in that list. A save is kept while any of these holds:
 //!
 //! 1. It is among the last 10, and was superseded less than a day ago.
-//! 2. It was the head at a midnight (UTC) less than `keep_ms` ago. So a key that has been idle for a month still has its old
-//!    state after the next save.
+//! 2. It was the key's latest save at a midnight (UTC) less than `keep_ms` ago. So a key that has been idle
+//!    for a month still has its old state after the next save.
 //! 3. One of the last 20 restores, imports or resumes displaced it less than `keep_ms` ago. The displacing
 //!    save is kept as long, since nothing else in the list records the displacement.
 //! 4. It was the last save of its hour, which ended less than a day ago.
@@ -21,7 +21,7 @@ use holdfast_types::files::{Save, SaveId, SaveKind};
 const MINUTE_MS: u64 = 60 * 1000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// The default retention of daily and displaced saves.
+/// How long to keep each day's last save, and saves that a restore, import or resume has replaced.
 pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
 const RECENT_MAX: usize = 10;
 const DISPLACED_MAX: usize = 20;
@@ -32,7 +32,7 @@ fn displaces(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Restore | SaveKind::Import | SaveKind::Resume)
 }
 
-/// Pairs each save of a head's list with the time at which it expires.
+/// Pairs each earlier save in `list`, from the manifest of `head`, with the time at which it expires.
 fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> Vec<(Save, u64)> {
     if head_kind == SaveKind::Delete {
         return Vec::new();

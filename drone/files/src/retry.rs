@@ -1,7 +1,6 @@
 //! The only place that retries a store's failed requests.
 //!
-//! A transient S3 failure gets two quick retries. With a [`RetryBudget`], any failure is also retried during
-//! the first few seconds of an outage.
+//! Transient S3 failures get two quick retries. A [`RetryBudget`] retries any failure early in an outage.
 
 use crate::error::{FilesError, Result};
 use holdfast_types::backoff::{Backoff, jittered};

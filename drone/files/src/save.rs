@@ -1,4 +1,4 @@
-//! Saves that need no stop: of a directory without writers, of an archive, and of another save.
+//! Saves that pause no backend: of a directory without writers, of an archive, and of another save.
 
 use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
 use crate::capture::{Capture, cost};
@@ -105,7 +105,7 @@ impl KeyStore {
     /// Writes a save with the content and time of `from`, or an empty save. Copies no chunk.
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
-        // Use the download lane: a backend's start may wait for this, so it must not queue behind saves.
+        // Count as a download: a backend's start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
@@ -122,7 +122,7 @@ impl KeyStore {
             return Err(self.damaged(*lost, "it is missing or has the wrong size"));
         }
         let earlier = self.earlier((new.parent == Some(from)).then_some(&source), &new).await?;
-        // The source's manifest keeps its slot if it has a tail, so the listing needs no change.
+        // If the source's manifest holds chunks, it keeps its object index, so the listing needs no change.
         let mut slots: Vec<_> =
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();
         let listing = match (source.listing, fetched) {

@@ -31,7 +31,6 @@ struct Waiter<C: Clone + Eq + Hash> {
     grant: oneshot::Sender<Share<C>>,
 }
 
-/// A client's permits, released on drop.
 #[derive(Debug)]
 pub struct Share<C: Clone + Eq + Hash = String> {
     shares: Shares<C>,

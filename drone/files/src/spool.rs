@@ -1,4 +1,4 @@
-//! Buffers a capture's new chunks until they are uploaded, so that a stop never waits for the store.
+//! Buffers a save's new chunks until they are uploaded, so that a paused backend never waits for the store.
 
 use crate::chunk::Hash;
 use crate::error::{FilesError, Result};

@@ -40,7 +40,7 @@ pub struct Store {
     pub(crate) bucket: Option<Arc<Bucket>>,
     stats: Arc<Mutex<Stats>>,
     retry_budget: Option<Arc<RetryBudget>>,
-    /// Counts requests in flight: each holds a receiver.
+    /// Counts the requests in flight, each of which holds a receiver of this channel.
     waiting: watch::Sender<()>,
 }
 
@@ -69,7 +69,7 @@ impl Store {
         Ok(Self { bucket: Some(bucket.clone()), ..Self::of(&bucket.url, bucket.clone()) })
     }
 
-    /// Opens `cluster://`. It does not contact the controllers.
+    /// Opens `cluster://`, the store built into the controllers, without contacting them.
     pub fn of_cluster(access: ClusterAccess) -> Result<Self> {
         Ok(Self::of(CLUSTER_STORE, Arc::new(Controllers::new(access, FILES_PATH)?)))
     }
@@ -203,7 +203,7 @@ pub struct KeyStore {
 }
 
 impl KeyStore {
-    /// Buffers the next save's manifest in `held` if it fits. The manifest still counts as uploaded.
+    /// Makes the next save put a small manifest in `held` instead of the store. It still counts as uploaded.
     #[must_use]
     pub fn holding(self, held: Arc<HeldManifest>) -> Self {
         Self { held: Some(held), ..self }

@@ -23,7 +23,7 @@ pub(crate) struct Member {
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
-    /// Nanoseconds since 1970.
+    /// The modification time, in nanoseconds since 1970.
     pub mtime: i128,
     /// The file's size, including holes.
     pub size: u64,

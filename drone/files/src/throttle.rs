@@ -17,9 +17,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A namespace stays active for this long after a client has waited for it.
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
-/// Packs are unthrottled for this long, which covers most wakes. An equally long pause resets the timer.
+/// A burst of uploads is unthrottled for this long, enough for most wakes. As long a pause ends the burst.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// A start or download releases its permit after this long, since this machine is not its bottleneck.
+/// A start or download that takes longer releases its permit, since this machine is not its bottleneck.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 /// After work that had to queue, its permit cools down for this multiple of the work's duration.
 const COOLDOWN_FACTOR: u32 = 2;
@@ -142,7 +142,7 @@ impl Throttle {
         self.has_neighbour(namespace, 0) && (load == Load::PackUpload || (self.is_busy)())
     }
 
-    /// Returns the namespace's semaphore for `load`, or `None` for a pack early in a burst.
+    /// Returns the namespace's semaphore for `load`, or `None` for an upload early in a burst.
     fn permits(&self, namespace: &str, load: Load) -> Option<Arc<Semaphore>> {
         let now = Instant::now();
         let state = &mut *self.state.lock();

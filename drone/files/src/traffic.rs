@@ -18,11 +18,11 @@ const MEDIUM_BYTES_MAX: u64 = 512 << 10;
 const SHARE_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Extra concurrent transfers, which keep the link busy while others wait for a response.
 const SPARE_TRANSFERS: usize = 2;
-/// The concurrency limit for packs until the rate is known. It exceeds what one save can buffer.
+/// The limit on concurrent large transfers until the link's rate is known. One save can't buffer as many.
 const FIRST_LIMIT: usize = 8;
 /// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
-/// A longer pause does not count as moving time: the server may have ignored an attempt.
+/// A longer gap in progress does not count as time spent moving data: the server may have ignored a request.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Transfers that begin within this interval may reach the server in any order.
 const TOGETHER: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const ADVANCING_MAX: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit of a trickling request. Each byte moved adds a millisecond.
+/// The time limit of a request that keeps making very slow progress. Each byte moved adds a millisecond.
 const TRICKLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy)]
@@ -223,12 +223,12 @@ impl Traffic {
         }
     }
 
-    /// Returns the time of the last progress, for hedging. A small transfer counts only its own.
+    /// Returns the time of a transfer's last progress, to detect stalls. A small one counts only its own.
     pub fn quiet_since(&self, id: u64) -> Option<Instant> {
         self.running.get(&id).map(|flow| if flow.queue.is_some() { flow.alive_at } else { flow.moved_at })
     }
 
-    /// Returns true if a restart elsewhere would waste progress. A long transfer may pause for longer.
+    /// Returns true if switching servers would waste progress. A long transfer stays so through longer gaps.
     pub fn is_advancing(&self, id: u64, now: Instant) -> bool {
         self.running.get(&id).is_some_and(|flow| now < flow.advancing_until)
     }

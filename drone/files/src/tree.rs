@@ -29,7 +29,6 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Returns the mode bits that are saved for this kind.
     pub fn mode_mask(self) -> u32 {
         if self == Self::Directory { 0o3777 } else { 0o1777 }
     }
@@ -87,7 +86,7 @@ pub(crate) struct Tree {
     pub targets: Vec<Text>,
     pub entries: Vec<Entry>,
     pub names: Vec<u8>,
-    /// Sorted by node and position when stored.
+    /// The chunks of all files. In a stored tree, they are sorted by node and position.
     pub extents: Vec<FileExtent>,
 }
 

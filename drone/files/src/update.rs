@@ -14,7 +14,7 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
 
 /// Gives each inode the catalog's id for its path, so that the pages of unchanged entries stay the same.
 ///
-/// Marks all files as unread, except where the tracker's baseline proves them equal to this catalog.
+/// Marks all files for reading, except those that have not changed since the directory equalled this catalog.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut by_name = HashMap::with_capacity(catalog.totals.entries as usize);
     // The catalog's inodes, sorted by id. A node is taken out once it is matched.
@@ -34,7 +34,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     tracker.mirror[ROOT].saved_id = Some(ROOT_ID);
     claim(ROOT_ID);
     let mut proven = BTreeSet::new();
-    // The flag is true if the directory is known to have had the same path at the baseline.
+    // The flag is true if the directory is known to have had this path when the tree equalled the catalog.
     let mut remaining = vec![(ROOT, ROOT_ID, true)];
     while let Some((dir, saved_dir, is_certain)) = remaining.pop() {
         let children = tracker.mirror.children(dir);
@@ -63,7 +63,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     Ok(())
 }
 
-/// Reattaches the tracker to a catalog that was reloaded from its base after a failed save.
+/// Reattaches the tracker to the last save's catalog, which was reloaded after a failed save.
 pub(crate) fn attach_by_id(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
     let mut unclaimed = BTreeSet::new();
     catalog.each_item(|item| _ = unclaimed.insert(item.id))?;

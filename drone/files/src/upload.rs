@@ -34,11 +34,11 @@ pub(crate) struct SaveWriter<'a> {
     new: NewSave,
     earlier: Vec<Save>,
     transfer: Arc<Transfer>,
-    /// The last part whose upload began. A retry continues from here, as old requests may still arrive.
+    /// The last pack number whose upload began. A retry continues after it, as old requests may still arrive.
     last_part: u32,
 }
 
-/// A save's manifest, and the slot that its tail has in the inventory.
+/// A save's manifest, and its own index in the inventory if it holds chunks.
 type Written = (Manifest, Option<u32>);
 
 impl<'a> SaveWriter<'a> {

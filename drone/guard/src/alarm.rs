@@ -45,7 +45,7 @@ impl Alarm {
     }
 }
 
-/// Returns how far the kernel's clock is ahead of a faked [`boot_ms`], rounded down. Normally 0.
+/// Returns how far the kernel's clock is ahead of [`boot_ms`], rounded down. It is 0 without libfaketime.
 fn shift_ms() -> i64 {
     let kernel_ms = || {
         let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };

@@ -1,4 +1,4 @@
-//! `CLOCK_BOOTTIME`, and a timer on it that suspension cannot stretch.
+//! `CLOCK_BOOTTIME`, and a timer on it that a suspend of the machine cannot delay.
 
 use nix::errno::Errno;
 use nix::sys::time::{TimeSpec, TimeValLike};
@@ -10,7 +10,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 const FINE_MS: i64 = 100;
 /// If setting a timer takes longer than this, the machine was suspended in between.
 const SET_MS_MAX: i64 = 5;
-/// How often to retry setting a timer after such a suspension.
+/// How often to retry setting a timer if the machine was suspended meanwhile.
 const SET_ATTEMPTS_MAX: u32 = 10;
 
 /// Returns `CLOCK_BOOTTIME` in milliseconds, signed like the deadlines that it is compared with.

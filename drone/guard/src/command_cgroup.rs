@@ -61,7 +61,6 @@ impl ControlGroup {
         Ok(group)
     }
 
-    /// Wraps the cgroup directory that a guard has reported.
     pub fn reported(dir: PathBuf) -> Self {
         Self { dir }
     }

@@ -119,7 +119,7 @@ pub(super) fn guard(
     }
 }
 
-/// A non-blocking [`Hunt`], driven by the main loop.
+/// Scans for the container's processes and kills them: a non-blocking [`Hunt`], driven by the main loop.
 #[derive(Default)]
 struct Looks {
     hunt: Hunt,
@@ -140,13 +140,13 @@ impl Looks {
     }
 }
 
-/// The engine requests that follow the start.
+/// The requests that the guard sends to the container engine after it has started the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
     Inspect,
-    /// Sends SIGTERM, if this process lacks the permission to send it.
+    /// Has the engine send SIGTERM, if the guard lacks the permission to send it.
     Term,
-    /// Sends SIGKILL, for which the engine also thaws a paused container.
+    /// Has the engine send SIGKILL, for which it also thaws a paused container.
     Kill,
     ExitCode,
     Remove,
@@ -208,7 +208,7 @@ struct Waited {
 struct ContainerGuard {
     target: ContainerTarget,
     timeline: Timeline,
-    /// The timeline's hard deadline and the container's init, for the watchdog.
+    /// The hard deadline and the PID of the container's init, shared with the watchdog process.
     deadline: SharedDeadline,
     remains: Remains,
     latest: Update,
@@ -217,11 +217,10 @@ struct ContainerGuard {
     /// The earliest time for the next request to the engine.
     request_at: i64,
     killing: bool,
-    /// Kills the other processes of an init that is slow to die.
+    /// Kills the container's other processes while its init is slow to die.
     others: Looks,
     /// True if SIGTERM is due, and this process lacks the permission to send it.
     term_by_engine: bool,
-    /// True if the engine last reported the container as running.
     engine_says_running: bool,
     /// True once the container's processes were visible here. Only then does an empty scan prove anything.
     seen: bool,
@@ -260,7 +259,7 @@ impl ContainerGuard {
             TimelineStep::Kill => self.kill(),
         }
         if !matches!(self.phase, Phase::Starting { .. }) {
-            // Remove the permit, so that the container cannot be started again.
+            // Remove the permit, a file that the container mounts, so that it cannot be started again.
             self.remains.remove_permit();
         }
         match &mut self.phase {
@@ -283,7 +282,7 @@ impl ContainerGuard {
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    // Cap the wait at the hard deadline, after which the drone stops waiting for the code.
+                    // Cap the wait for the exit code at the hard deadline, when the drone stops waiting.
                     let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
                     let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
@@ -291,7 +290,7 @@ impl ContainerGuard {
                     self.request_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
-                    // Kill the others too: the kernel does so only once init runs, and they may starve it.
+                    // Kill the other processes too: the kernel does so only once init gets CPU time.
                     self.others.look(&self.remains, now);
                 }
             }
@@ -523,7 +522,7 @@ impl ContainerGuard {
             Phase::Started { looks, .. } if self.killing => Some(looks.at),
             // Wake up to repeat the kill until it takes effect.
             Phase::Running(_) if self.killing => Some(now + CALL_INTERVAL_MS),
-            // Poll until the permit is gone.
+            // Poll until the permit file, with which the container could still start, is deleted.
             Phase::Over => Some(now + CALL_INTERVAL_MS),
             Phase::Started { .. } | Phase::Running(_) => None,
             Phase::Discarding(looks) => Some(looks.at),

@@ -15,7 +15,7 @@ pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result
     if maps.contains(" /[aio]") {
         return Ok(true);
     }
-    // A ring whose own descriptor is registered with it shows only as a mapping.
+    // An io_uring whose descriptor was registered with it and then closed shows only as a mapping.
     let mapped_rings = maps.lines().filter(|line| line.ends_with(RING));
     let mut unseen_rings: HashSet<&str> =
         mapped_rings.filter_map(|line| line.split_ascii_whitespace().nth(4)).collect();
@@ -53,7 +53,7 @@ fn is_direct_writer(fdinfo: &str) -> bool {
 /// Returns true if an io_uring has no pending requests and no registered files, as is usual with libuv.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    // A multishot poll has many completions, which could hide a missing completion.
+    // A multishot poll completes many times, which could make up for a pending write in the counts below.
     let has_polls = fdinfo.contains("PollList:\n ");
     !has_polls
         && submitted.is_some()

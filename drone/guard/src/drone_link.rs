@@ -1,5 +1,4 @@
-//! The guard's connection to drones: stdin and stdout for the drone that started it, and a Unix socket in the
-//! backend's directory for later drones.
+//! The guard's connection to drones: stdin and stdout for the first, and a Unix socket for later ones.
 //!
 //! ```text
 //!   drone that started it ──stdin──▶ ┌───────┐ ◀──guard.sock── a later drone: Update…
@@ -30,7 +29,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The size of a read from a drone. It is small, since the guard's init duplicates the stack.
+/// The size of a read from a drone. It is small, since the forked init process copies the guard's stack.
 const CHUNK_BYTES: usize = 2 * 1024;
 pub const SOCKET: &str = "guard.sock";
 /// The name of the file, in the backend's directory, that records how the backend ended.
@@ -160,7 +159,7 @@ pub(super) struct Input {
     stdin_ended: bool,
     listener: Option<UnixListener>,
     later: Option<(UnixStream, Lines)>,
-    /// The greeting for a later drone, kept current with the latest update.
+    /// The first message for a restarted drone that reconnects, kept current with the latest update.
     hello: Option<Hello>,
     /// The length of the lease, as given by the drone that started the guard.
     expiry_ms: u64,
@@ -217,7 +216,7 @@ impl Input {
         }
     }
 
-    /// Listens for later drones. If that fails the guard still works, but a later drone ends the backend.
+    /// Listens for restarted drones. If that fails the guard still works, but such a drone ends the backend.
     pub(super) fn listen(&mut self, backend: &str, arm: &Arm) {
         let Some(dir) = arm.log.as_deref().and_then(Path::parent) else { return };
         told().dir = Some(dir.to_owned());
@@ -293,7 +292,7 @@ impl Input {
         self.epoll.0.as_raw_fd()
     }
 
-    /// Greets a later drone, and makes it the current drone.
+    /// Sends [`Hello`] to a drone that has reconnected, and makes it the current drone.
     fn take_on(&mut self, stream: UnixStream) -> io::Result<()> {
         check_peer(&stream)?;
         stream.set_nonblocking(true)?;

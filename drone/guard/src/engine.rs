@@ -17,7 +17,6 @@ const HEADERS_MAX: usize = 64;
 /// The size limit of the engine's message in an error.
 const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// An HTTP response from the engine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
@@ -153,7 +152,7 @@ pub fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
     parse_after(bytes, ended, 0)
 }
 
-/// Parses the bytes that follow `interim` responses with a status below 200.
+/// Parses the rest of a response, after `interim` responses such as `100 Continue` were skipped.
 fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answer>, String> {
     if interim > INTERIM_ANSWERS_MAX {
         return Err(format!("more than {INTERIM_ANSWERS_MAX} interim answers"));

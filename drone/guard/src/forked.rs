@@ -19,8 +19,7 @@ pub fn detach() {
     }
 }
 
-/// Tries `step` in a child, for steps that cannot be undone or for which a seccomp filter may kill the caller. This process must
-/// have a single thread.
+/// Tries `step` in a child, as it is irreversible or seccomp may kill it. The caller must have one thread.
 pub fn rehearse(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     // SAFETY: this process has one thread, so the child is not limited to async-signal-safe calls.
     let ForkResult::Parent { child } = unsafe { fork() }? else {

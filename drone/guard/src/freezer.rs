@@ -31,12 +31,12 @@ const VFORK_WAITS: [&[u8]; 3] = [b"kernel_clone", b"wait_for_vfork_done", b"_do_
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Freezer {
     Cgroup(PathBuf),
-    /// SIGSTOP to the guard's descendants, except `deputy`, which enforces the deadline.
+    /// Sends SIGSTOP to the guard's descendants, except `deputy`, which enforces the deadline.
     Descendants {
         guard: i32,
         deputy: Option<i32>,
     },
-    /// SIGSTOP to the processes of the container with this id.
+    /// Sends SIGSTOP to the processes of the container with this id.
     Container(String),
 }
 
@@ -150,7 +150,7 @@ impl Freezer {
     }
 }
 
-/// A guard that thaws the processes on drop.
+/// Thaws the processes on drop.
 pub(crate) struct Frozen<'a> {
     freezer: &'a Freezer,
     /// The stopped processes. Empty for a cgroup, which is frozen as a whole.

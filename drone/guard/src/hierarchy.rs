@@ -8,8 +8,7 @@
 //! | v2, with limits | beside the drone's | `memory` is not a threaded controller |
 //! | v2, where the backend has no other cgroup of that version | [`FREEZER_PARENT`], below the drone's | a backend with files is frozen for its saves |
 //!
-//! The drone does not move itself into a cgroup below its own: a service manager could then not start the next drone while
-//! backends run.
+//! The drone never moves into a child cgroup, or a service manager could not restart it while backends run.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -17,14 +16,14 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent cgroup of all backends. A service manager cannot disable a controller while this uses it.
+/// The parent cgroup of all backends. systemd cannot disable a cgroup controller while this uses it.
 const SHARED_PARENT: &str = "holdfast-backends";
 /// The cgroup in which systemd runs a delegated unit's `ExecReload=`. Beside a threaded cgroup it must be
 /// threaded too, but systemd removes it at each restart if it is empty. With the backends inside, it stays
 /// threaded as long as they run, whichever version of the drone comes next.
 const CONTROL: &str = ".control";
 const FREEZER_PARENT: &str = "holdfast-freezer";
-/// Creating a cgroup is retried, since an exiting guard may remove the empty parent meanwhile.
+/// How often to try creating a cgroup, since an exiting guard may remove the empty parent meanwhile.
 const CREATE_ATTEMPTS_MAX: u32 = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +96,6 @@ pub(crate) struct Hierarchy {
     pub(crate) controller: Controller,
     pub(crate) is_v2: bool,
     mount: PathBuf,
-    /// The cgroup of this process.
     own: PathBuf,
 }
 
@@ -133,7 +131,7 @@ impl Hierarchy {
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
         let is_freezer = self.controller == Controller::Freezer;
         let is_threaded = self.is_v2 && !has_limits && !is_freezer;
-        // A threaded cgroup restricts its siblings, except below the machine's root, which has no type.
+        // Require delegation: a threaded cgroup restricts its siblings, except directly below the root.
         if is_threaded && !self.is_delegated() {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }

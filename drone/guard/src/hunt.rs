@@ -16,7 +16,7 @@ use std::{fs, io, thread};
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const EMPTY_LOOKS: u32 = 2;
-/// A failure is logged only after this many, since an exiting process can make a scan fail.
+/// A scan's failure is logged only after this many, since an exiting process can make a scan fail.
 const FAILED_LOOKS_LOGGED: u32 = 20;
 
 #[derive(Debug, Default)]
@@ -75,12 +75,12 @@ pub fn end_child(pid: i32) {
     }
 }
 
-/// States of a container's permit.
+/// The states of a container's permit, the mounted file without which it cannot start.
 const THERE: u8 = 0;
 const BEING_REMOVED: u8 = 1;
 const GONE: u8 = 2;
 
-/// A container's possible leftovers: its processes, and the permit with which it can still be started.
+/// What may be left of a container: its processes, and the permit file with which it can still start.
 #[derive(Debug)]
 pub struct Remains {
     id: String,
@@ -98,8 +98,8 @@ impl Remains {
         Self { seen: AtomicBool::new(seen), ..self }
     }
 
-    /// Kills the container's processes, and returns true if any may be left. Only a scan that begins after
-    /// the permit is gone can return false.
+    /// Kills the container's processes. Returns true if any may be left, or if the scan began while the
+    /// permit file still allowed the container to start.
     pub fn look(&self) -> io::Result<bool> {
         let may_start = !self.remove_permit();
         let found = container_processes::kill_all(&self.id)? > 0;
@@ -112,7 +112,7 @@ impl Remains {
         self.seen.load(Ordering::Relaxed)
     }
 
-    /// Removes the permit on another thread, since the disk may hang. Returns whether it is gone.
+    /// Deletes the permit file on another thread, since the disk may hang. Returns whether it is gone.
     pub(crate) fn remove_permit(&self) -> bool {
         let Some((path, state)) = &self.permit else { return true };
         if let Err(now) = state.compare_exchange(THERE, BEING_REMOVED, Ordering::SeqCst, Ordering::SeqCst) {

@@ -40,7 +40,7 @@ const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 pub(super) struct Isolation {
     data_dir: CString,
     work: Shown,
-    /// `None` if there is no mount base, or it is below the data directory.
+    /// The directory of all backends' mounts, to hide. `None` if there is none, or the data directory has it.
     mount_base: Option<CString>,
     mount: Option<Shown>,
     socket_dir: Option<Shown>,

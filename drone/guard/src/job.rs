@@ -21,20 +21,20 @@ use std::process::Command;
 /// The shell's exit codes for a command that cannot be executed, or was not found.
 pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
 pub(crate) const EXIT_NOT_FOUND: i32 = 127;
-/// Longest wait for workers whose main process has died of SIGTERM. It equals systemd's default stop timeout.
+/// The longest wait for child processes after the main one died of SIGTERM: systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
-/// Workers count as gone after this long without a sighting, since one scan can miss a forking process.
+/// The command's child processes count as gone once unseen this long, as a scan can miss one that forks.
 const WORKER_UNSEEN_MS: i64 = 1_000;
 
 /// A way to make sure that no process of the command outlives its guard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Method {
-    /// Rely on `holdfast run` being the init of a PID namespace, which ends with it.
+    /// `holdfast run` is itself PID 1 of a PID namespace, so the kernel kills all processes when it ends.
     Init,
-    /// A cgroup, which a watchdog kills.
+    /// The command runs in its own cgroup, which a watchdog process kills.
     Cgroup,
-    /// A new PID namespace. Needs `CAP_SYS_ADMIN`.
+    /// The command runs in a new PID namespace. Needs `CAP_SYS_ADMIN`.
     PidNamespace,
     /// The guard traces every process, and the kernel kills them when it dies.
     Ptrace,
@@ -51,7 +51,7 @@ pub struct Job {
     pub grace_ms: u64,
     /// Descriptors that the guard has inherited, for the command's standard input and output.
     pub streams: [RawFd; 2],
-    /// A process in the caller's group that blocks all signals. The command gets its pending signals.
+    /// A process in the caller's group that blocks all signals, so the command can get those it has missed.
     pub witness: Option<i32>,
 }
 
@@ -60,14 +60,14 @@ pub(crate) struct GracePeriod {
     /// When to call [`Self::is_over`] next.
     pub(crate) next_check: i64,
     ends_at: i64,
-    /// Until this time, a running worker postpones `ends_at`.
+    /// Until this time, a live process in `worker_groups` postpones `ends_at`.
     clean_up_until: i64,
-    /// The process groups of workers: that of `holdfast run`, and the main process's own, if it made one.
+    /// The process groups that get time to clean up: that of `holdfast run`, and the main process's own.
     worker_groups: [Option<Pid>; 2],
 }
 
 impl GracePeriod {
-    /// Returns true once the remaining processes must be killed. The guard's `deputy` is not a worker.
+    /// Returns true once the remaining processes must be killed. Ignores `deputy`, the init or watchdog.
     pub(crate) fn is_over(&mut self, now: i64, deputy: Option<Pid>) -> bool {
         if now < self.next_check {
             return false;
@@ -101,7 +101,7 @@ impl Job {
         }
     }
 
-    /// Contains later children, and returns the method, if any works. The process must have one thread.
+    /// Sets up containment for later children, and returns the method used, if any. Needs a single thread.
     pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
         prctl::set_child_subreaper(true)?;
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
@@ -183,7 +183,7 @@ impl Job {
     /// Prepares the child for its exec. All signals stay blocked until the last step.
     fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
         entrance.map_or(Ok(()), command_cgroup::enter)?;
-        // Replay missed signals. One that is also pending here is still delivered only once.
+        // Replay signals sent before the fork. One that is also pending here is still delivered only once.
         let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
         for signal in &missed.unwrap_or_else(SigSet::empty) {
             kill(Pid::this(), signal)?;

@@ -23,7 +23,7 @@ pub(crate) struct Launch {
     groups: Option<BackendGroups>,
     /// The guard's PID. `None` in a PID namespace, where the guard is invisible and init dies with it.
     parent: Option<Pid>,
-    /// If set, replaces `isolation` and `host_name`.
+    /// The sandbox to join. If set, it replaces `isolation` and `host_name`.
     sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,

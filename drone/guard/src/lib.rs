@@ -68,7 +68,8 @@ mod resource_limits;
 mod sandbox;
 #[cfg(target_arch = "x86_64")]
 mod short_writes;
-/// A stub: on AArch64, a call's result overwrites its descriptor argument before a tracer can read it.
+/// A stub. Interrupted writes can't be completed on AArch64, where a system call's result overwrites its
+/// descriptor argument before a tracer can read it.
 #[cfg(not(target_arch = "x86_64"))]
 mod short_writes {
     #[derive(Default)]
@@ -131,8 +132,8 @@ pub const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub enum Streams {
     /// Input is empty, and output goes to [`Arm::log`].
     Logged,
-    /// The streams and the environment of the guard's parent, which names the streams in a [`Job`]. Standard
-    /// error is shared with the guard, which therefore does not log what it also reports.
+    /// The command inherits the environment of the guard's parent, and the streams named in [`Job`]. It
+    /// shares standard error with the guard, which therefore does not log what it also reports.
     Passed,
 }
 
@@ -140,15 +141,15 @@ pub enum Streams {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Containment {
-    /// A PID namespace if the guard is root. Otherwise the guard hunts down its descendants, and the drone
-    /// kills any that a dead guard leaves.
+    /// Uses a PID namespace if the guard is root. Otherwise the guard finds and kills its descendants, and
+    /// the drone kills any that a dead guard leaves.
     #[default]
     OfDrone,
-    /// A PID namespace, or the command is not started.
+    /// Uses a PID namespace. Without one, the command is not started.
     Namespace,
-    /// One of [`Job::methods`], or the command is not started.
+    /// Uses the first of [`Job::methods`] that works. If none does, the command is not started.
     Required,
-    /// Like [`Self::Required`], but if no method works, the guard hunts down its descendants.
+    /// Like [`Self::Required`], but if no method works, the guard finds and kills its descendants.
     Wanted,
 }
 
@@ -162,7 +163,7 @@ pub struct Arm {
     /// The `USER` or `USER:GROUP` to run as, by name or number. Defaults to the guard's user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// The operator has chosen `user`, so the backend must gain no other rights, not even through setuid.
+    /// True if the operator chose `user`. The backend must then gain no other rights, not even by setuid.
     #[serde(default)]
     pub is_user_forced: bool,
     /// The log file for stdout and stderr. Its directory also holds the rotated log and the control files.
@@ -174,21 +175,21 @@ pub struct Arm {
     /// A directory to hide from the backend, except for its [work directory](Arm::work) below it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hide: Option<PathBuf>,
-    /// With `hide`, another directory to hide from the backend, except for its `mount`.
+    /// The directory of all backends' mounts. If `hide` is set, it is hidden too, except for `mount`.
     pub mount_base: Option<PathBuf>,
     /// The backend's directory below `mount_base`.
     pub mount: Option<PathBuf>,
-    /// The directory of the key's files, below `hide`. It stays visible in place of a `mount`, and allows
-    /// drones to stop the backend for saves.
+    /// The directory of the key's files, below `hide`. It stays visible in place of a `mount`. If set, drones
+    /// can pause the backend for saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
-    /// With `hide`, an existing directory at which the backend sees `files` too.
+    /// An existing directory at which the backend sees `files` too. Applies only if `hide` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files_at: Option<PathBuf>,
     /// The directory of the template's code, below `hide`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<PathBuf>,
-    /// With `hide`, the directory at which the backend sees `code`, read-only.
+    /// The directory at which the backend sees `code`, read-only. Applies only if `hide` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code_at: Option<PathBuf>,
     /// The backend's host name, if it differs from the machine's.
@@ -241,8 +242,8 @@ pub struct ContainerTarget {
 ///
 /// - *A field* is added with `#[serde(default)]`. The other side may ignore it, or not send it.
 /// - *A report* is added as a variant: earlier drones skip it.
-/// - *An end* is added as a variant of [`EndNow`]: earlier guards, and earlier drones that read it in a [`Hello`], take it for
-///   [`EndNow::Hard`].
+/// - *A way to end a backend* is added as a variant of [`EndNow`]: earlier guards, and earlier drones that
+///   read it in a [`Hello`], take it for [`EndNow::Hard`].
 /// - *Any other* message that only newer guards understand raises this version, which the guard sends first.
 pub const PROTOCOL_VERSION: u32 = 2;
 
@@ -250,7 +251,6 @@ pub const PROTOCOL_VERSION: u32 = 2;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub version: u32,
-    /// The id of the guarded backend.
     pub backend: String,
     /// The last update that the guard has received.
     pub update: Update,

@@ -109,7 +109,7 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
-    // Killing the guard would orphan an uncontained tree, so in that case the alarm only resumes it.
+    // Killing the guard would orphan uncontained processes, so the deadline's alarm then only resumes it.
     let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
     let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
@@ -138,11 +138,11 @@ fn run(streams: Streams) -> io::Result<()> {
 struct Guard {
     arm: Arm,
     job: Option<Job>,
-    /// The job's containment method.
+    /// How the command of `holdfast run` is contained, if it is.
     method: Option<Method>,
     /// Set once the job's main process has exited, until its other processes are killed.
     grace: Option<GracePeriod>,
-    /// [`REAPS_MAX`] was reached, so the next wait must not block.
+    /// True if reaping stopped at [`REAPS_MAX`] children, so that the next wait must not block.
     has_more_to_reap: bool,
     timeline: Timeline,
     /// The hard deadline, shared with the init or watchdog in case this process is stopped or blocked.
@@ -218,7 +218,7 @@ impl Guard {
                     }
                 }
                 TimelineStep::Kill => {
-                    // Kill even if the main process is gone, since others may outlive it in a soft end.
+                    // Kill even if the main process is gone, since others may outlive it after SIGTERM.
                     let was_killing = self.killing;
                     self.kill();
                     if !was_killing {
@@ -347,8 +347,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace = None;
-        // Clear the alarm, so that the guard survives to report the outcome. A tracer keeps it: it has no
-        // watchdog, and one pass over a growing tree may miss a process.
+        // Clear the alarm, so that the guard survives to report the outcome. With ptrace the alarm stays:
+        // there is no watchdog, and one pass over a growing process tree may miss a process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -390,7 +390,7 @@ impl Guard {
                     report(&Report::OutOfMemory { limit_bytes });
                 }
                 report(&Report::Exited { code, signal });
-                // Kill the remaining processes, except in a soft end, when all get the grace period.
+                // Kill the remaining processes, unless SIGTERM was sent and all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
                         Some(job) if !self.killing => self.grace = Some(job.grace_period(pid, shell_code)),
@@ -445,7 +445,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Stop renewing once the kill is due: an alarm in the past would prevent the last report.
+        // Leave the alarm once the kill is due: a past time would kill the guard before its last report.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

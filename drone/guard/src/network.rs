@@ -69,8 +69,7 @@ fn reserve(address: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Keeps the namespaces open for the life of this process, and returns the socket that reserves the port. All
-/// these descriptors are closed on exec.
+/// Keeps the namespaces open until this process exits or execs. Returns the socket that reserves the port.
 pub(crate) fn hold(arm: &Arm) -> io::Result<Option<Socket>> {
     for (held, path) in [(HeldNamespace::Router, &arm.router), (HeldNamespace::Backend, &arm.network)] {
         let number = held as RawFd;

@@ -44,8 +44,7 @@ impl OpenFiles {
         }
     }
 
-    /// Raises this process's limit as far as allowed, or to [`WANTED`] with `CAP_SYS_RESOURCE`. Returns the
-    /// old and the new limit.
+    /// Raises the limit as far as allowed, or to [`WANTED`] with `CAP_SYS_RESOURCE`. Returns (old, new).
     pub fn raise() -> io::Result<(Self, Self)> {
         let before = Self::current()?;
         let hard = before.hard.max(WANTED);

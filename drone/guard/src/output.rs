@@ -28,7 +28,7 @@ pub const WARNING_PREFIX: &str = "holdfast: warning: ";
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 /// How long a full buffer may block the backend.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the loop checks a full buffer for room.
+/// How often the guard's main loop checks a full output buffer for room.
 pub(super) const BACKED_UP_POLL_MS: i32 = 2;
 const CHUNK_BYTES: usize = 16 * 1024;
 /// The most bytes to read from the pipe before the deadline is checked again.
@@ -40,7 +40,6 @@ const STACK_BYTES: usize = 128 * 1024;
 #[derive(Debug)]
 pub(super) struct Output {
     pipe: io::PipeReader,
-    /// True once the pipe has reached EOF.
     ended: bool,
     shared: Arc<OutputQueue>,
 }
@@ -58,7 +57,6 @@ struct Buffer {
     dropped: u64,
     /// When the buffer ran out of room for another chunk.
     full_since: Option<Instant>,
-    /// True while the writer thread is writing a batch.
     is_writing: bool,
     /// True if the writer thread could not be started, so that all output is dropped.
     has_no_writer: bool,
@@ -166,7 +164,6 @@ impl Output {
     }
 }
 
-/// The writer thread's loop.
 fn write_all(shared: &OutputQueue, mut log: Log) {
     loop {
         let mut buffer = shared.lock();

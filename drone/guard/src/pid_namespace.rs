@@ -36,14 +36,14 @@ pub const LAST_PID_FILE: &str = "/proc/sys/kernel/ns_last_pid";
 /// The mechanism that contains a backend's processes.
 #[derive(Debug)]
 pub enum Container {
-    /// A PID namespace with this init.
+    /// A PID namespace, with the PID of its init process.
     Namespace(Pid),
     Group {
         group: ControlGroup,
         /// Kills the group at the hard deadline, and when the guard dies.
         watchdog: Pid,
     },
-    /// Only the process tree below the guard.
+    /// No kernel mechanism: the guard finds the processes by walking the tree of its descendants.
     Tree {
         problem: String,
         /// Kills the tree at the hard deadline if the guard does not. `None` if the fork failed.
@@ -179,7 +179,7 @@ pub(crate) enum InitFor {
     Job,
 }
 
-/// Forks init and waits until it is bound to this process. The next process gets `first_pid`, if possible.
+/// Forks init and waits until it is set to die with the guard. The next PID is `first_pid`, if possible.
 pub(crate) fn start_init(
     deadline: &SharedDeadline,
     purpose: InitFor,
@@ -207,8 +207,7 @@ pub(crate) fn start_init(
             if let Some(first) = first_pid {
                 let _ = fs::write(LAST_PID_FILE, (first - 1).to_string());
             }
-            // This write fails if the guard died before PDEATHSIG was set. `getppid` cannot detect that,
-            // since it is always 0 in the namespace.
+            // This write fails if the guard died before PDEATHSIG was set. (`getppid` is always 0 here.)
             if write(&bound_write, &[1]).is_err() {
                 exit_now(1);
             }
@@ -219,7 +218,7 @@ pub(crate) fn start_init(
                 // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Don't forward SIGTERM for a job: a sender that signals every process reaches it anyway.
+                    // Forward no SIGTERM in `holdfast run`: a signal to all processes reaches the command.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
@@ -281,8 +280,7 @@ fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     })
 }
 
-/// Ends init or the watchdog once no process of the backend is left. Called after each child's exit, while
-/// other processes outlive the main process.
+/// Ends init or the watchdog if no backend process is left. Call after each exit that follows the main one.
 pub fn end_if_alone(container: &Container) -> io::Result<()> {
     match container {
         Container::Namespace(init) => {

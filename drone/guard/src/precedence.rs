@@ -14,7 +14,6 @@ pub const BACKEND_OOM_SCORE_ADJ: i64 = 500;
 /// The shortest time slice, in nanoseconds. Since Linux 6.12, a task with a short slice runs sooner after
 /// waking. Only a cgroup or a real-time policy bounds the wait; a slice or a nice value does not.
 const SLICE_NS: u64 = 100_000;
-/// The kernel's `SCHED_FLAG_RESET_ON_FORK`.
 const RESET_ON_FORK: u64 = 1;
 const NICE_LOWEST: i32 = 19;
 

@@ -27,7 +27,7 @@ pub struct Process {
     pub pid: i32,
     /// The parent's PID, or 0 if the parent is not visible.
     pub parent: i32,
-    /// The process has ended with all of its threads, and waits to be reaped.
+    /// True if the process has ended with all of its threads, and waits to be reaped.
     pub zombie: bool,
     pub kernel: bool,
     /// The start time, in kernel ticks since the boot. Together with the pid it is unique.
@@ -342,7 +342,7 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
 }
 
 /// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
-/// that were started after the first round, such as for a clean-up.
+/// that were started after the first scan, such as for a clean-up.
 pub fn ask_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,

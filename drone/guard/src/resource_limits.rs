@@ -38,7 +38,7 @@ pub struct ResourceLimits {
     pub cpu_percent: Option<u64>,
     /// The limit on processes, in which each thread counts.
     pub processes: Option<u64>,
-    /// Applies if `processes` is absent. Unlike that limit, it does not fail the start without cgroups.
+    /// The process limit if `processes` is absent. Unlike that one, it is skipped if there are no cgroups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes_default: Option<u64>,
 }
@@ -46,7 +46,7 @@ pub struct ResourceLimits {
 /// The open file through which a process enters one of the backend's cgroups.
 struct Entrance {
     controller: Controller,
-    /// The cgroup enforces a limit, so the backend must not run without it.
+    /// True if the cgroup enforces a limit, so that the backend must not run without it.
     is_required: bool,
     file: io::Result<File>,
 }
@@ -94,8 +94,9 @@ impl ResourceLimits {
         }
     }
 
-    /// Returns true if the backend belongs in the parent for backends with limits. For the default limit
-    /// alone, a threaded cgroup is faster to enter and stays in the drone's unit, but needs delegation.
+    /// Returns true if the backend's cgroup belongs under the parent for backends with limits. If only
+    /// `processes_default` applies, a threaded cgroup is preferred where systemd has delegated the drone's:
+    /// it is faster to enter, and stays in the drone's unit.
     fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
         self.has_limits()
             || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
@@ -105,7 +106,7 @@ impl ResourceLimits {
         self.may_be_sibling || !(is_v2 && self.has_limits())
     }
 
-    /// Creates the cgroups, with a v2 one if `freezes`. Fails only if a limit cannot be enforced.
+    /// Creates the cgroups, and a v2 one for pausing if `freezes`. Fails only if a limit cannot be enforced.
     pub(crate) fn make_groups(&self, freezes: bool) -> io::Result<BackendGroups> {
         let hierarchies = Hierarchies::read();
         let mut groups = self.make_limit_groups(&hierarchies)?;

@@ -1,11 +1,11 @@
-//! Completes the writes that a stop has cut short.
+//! Completes a backend's writes that were cut short when it was paused for a save.
 //!
 //! SIGSTOP and both cgroup freezers wake a thread that is blocked in a write to a pipe, socket or terminal.
 //! The call then returns a short count, and programs such as `python3 -u` drop the rest. The guard therefore
 //! attaches to such a thread with ptrace before the stop ends. It makes the thread repeat the call for the
 //! remaining bytes, sets the total as the result of the original call, and detaches.
 //!
-//! A tracee stays in a ptrace stop until [`ShortWrites::advance`], so it cannot run during a later stop.
+//! A traced thread stays stopped until [`ShortWrites::advance`], so it cannot run during a later pause.
 
 use crate::processes;
 use crate::tracer::request;
@@ -37,7 +37,7 @@ const SYSCALL_STOP: i32 = libc::SIGTRAP | 0x80;
 /// The traced threads. All methods must be called on one thread, since the kernel ties a tracee to it.
 #[derive(Default)]
 pub(crate) struct ShortWrites {
-    /// The write is `None` until the thread's first ptrace stop.
+    /// Each traced thread with its interrupted write, which is `None` until its first ptrace stop.
     tracees: HashMap<Pid, Option<ShortWrite>>,
     pause: Duration,
 }
@@ -100,7 +100,7 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
         write.is_in_call = !write.is_in_call;
         !write.is_in_call && write.take_result(registers.rax.cast_signed())
     } else {
-        // Finish here on a handled signal, which would also end the write early without a stop.
+        // Finish on a signal with a handler, which would have ended the write early even without our pause.
         signal != 0 && processes::has_handler(thread.as_raw(), signal).unwrap_or(true)
     };
     // Another thread may have closed the descriptor, and opened something else under its number.

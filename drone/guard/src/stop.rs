@@ -1,4 +1,4 @@
-//! Both sides of the socket through which a drone asks a guard to stop its backend for a capture.
+//! Both sides of the socket on which a drone asks a guard to pause (*stop*) its backend to save its files.
 //!
 //! ```text
 //!   drone ── connects ──▶ guard
@@ -31,14 +31,14 @@ use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The time limit of a stop, from the moment at which the guard begins it.
+/// The longest that a backend is paused for a save, from the moment at which the guard begins.
 pub const STOP_MAX: Duration = Duration::from_secs(2);
-/// How long the drone waits for the guard, beyond the stop itself.
+/// How long the drone waits for the guard, beyond the time that the backend is paused.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";
 const FREEZER_SOCKET: &str = "freezer.sock";
 
-/// The guard's side. Connections queue until [`Self::serve`] is called.
+/// The guard's end of the sockets for pausing a backend. Connections queue until [`Self::serve`].
 pub(crate) struct StopSocket {
     stops: UnixListener,
     queries: UnixListener,
@@ -54,7 +54,7 @@ impl StopSocket {
             .ok()
     }
 
-    /// Serves stops on a new thread. This process must not fork afterwards.
+    /// Serves requests to pause the backend on a new thread. This process must not fork afterwards.
     pub(crate) fn serve(self, freezer: Freezer) {
         let serve = move || {
             let mut writes = ShortWrites::default();
@@ -121,7 +121,7 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer, writes: &mut ShortWrites) 
     drone.write_all(&line(&has_lasted)?)
 }
 
-/// The drone's client for stopping one backend.
+/// The drone's client for pausing one backend during a save.
 #[derive(Debug)]
 pub struct Stopper {
     dir: PathBuf,
@@ -134,7 +134,7 @@ impl Stopper {
         Self { dir, freezer: OnceLock::new() }
     }
 
-    /// Returns true unless it is certain that no direct write, which outlasts a stop, is in flight. Blocks.
+    /// Returns false only if no `O_DIRECT` write, which continues in a paused backend, is in flight. Blocks.
     pub fn may_write_directly(&self) -> bool {
         self.freezer().and_then(Freezer::may_write_directly).unwrap_or(true)
     }
@@ -156,13 +156,13 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // Autobind an address. For a peer without one, a guard of 0.7 prolongs the stop to list mapped files.
+        // Bind an address: for a peer without one, a version 0.7 guard lists mapped files during the pause.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))
     }
 
-    /// Stops the backend and runs `work` with its deadline. Fails if the stop ended first. Blocks.
+    /// Pauses the backend and runs `work` with the pause's deadline. Fails if it resumed first. Blocks.
     pub fn while_stopped(&self, work: impl FnOnce(Instant)) -> io::Result<()> {
         let mut guard = self.connect(SOCKET)?;
         let freezer: Freezer = receive(&mut guard, STOP_MAX)?;

@@ -101,7 +101,6 @@ impl Timeline {
         self.phase == Phase::Running && (is_in_time || planted(Bug::GuardStartsLate))
     }
 
-    /// Returns the current hard deadline.
     pub fn hard_at(&self) -> i64 {
         self.hard_at
     }

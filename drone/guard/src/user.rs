@@ -10,7 +10,6 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// The numeric ids of a user and its groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
     uid: Uid,

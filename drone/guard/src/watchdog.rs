@@ -39,7 +39,7 @@ pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) 
             holdfast_logging::forked();
             let _ = prctl::set_name(name);
             if name == DISGUISED_NAME {
-                // The disguise is best effort: the watchdog enforces the deadline without it.
+                // Hiding from `pkill` is best effort: the watchdog enforces the deadline either way.
                 let _ = (nix::unistd::setsid(), processes::retitle(name.to_bytes()));
             }
             detach();
@@ -69,7 +69,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
             return Ok(());
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
-            // No kernel timer backs up the watchdog, so lock its pages, which it shares with the guard.
+            // Lock the watchdog's pages (shared with the guard): no kernel timer kills in its place.
             precedence::stay_in_memory();
         }
     }
@@ -77,7 +77,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
 
 /// Kills a container from its watchdog, and returns once no process is left.
 pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline) {
-    // Kill init first: the hunt scans all of `/proc`, which takes seconds on a busy machine.
+    // Kill init first: finding the other processes scans `/proc`, which takes seconds on a busy machine.
     let init = deadline.container_init().and_then(|pid| Init::open(&target.id, pid).ok()?);
     if let Some(init) = &init {
         let _ = init.signal(libc::SIGKILL);

@@ -23,9 +23,9 @@ pub(crate) struct Pages {
 #[derive(Default)]
 struct ItemCheck {
     last: Option<super::Key>,
-    /// The file size in the last node.
+    /// The file size stated by the most recent inode in the listing.
     size: u64,
-    /// The end of the last node's last extent.
+    /// The file offset at which the most recent inode's last extent ends.
     end: u64,
     /// The numbers of nodes, names and extents so far.
     counts: [usize; 3],
@@ -73,7 +73,7 @@ impl Pages {
         builder.finish()
     }
 
-    /// Converts the pages to a catalog. Skips checking that the names form a tree, as a save resets them.
+    /// Converts the pages to a catalog. Does not check that the names form a tree: the next save resets them.
     pub fn into_catalog(self, slots: &Slots) -> Checked<Catalog> {
         let mut catalog =
             Catalog { inventory: Inventory::new(slots), format: SaveFormat::V2, ..Catalog::default() };

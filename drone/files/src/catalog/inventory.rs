@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// A save refers to at most this many objects, plus two for each pack that its chunks would fill.
 const OBJECTS_BASE_MAX: u64 = 32;
-/// An upload of code with at most this many new bytes may refer to [`DEFERRED_OBJECTS_MAX`] more.
+/// A code upload with at most this many new bytes may put off compaction: see [`DEFERRED_OBJECTS_MAX`].
 const SMALL_UPLOAD_BYTES: u64 = 512 << 10;
 const DEFERRED_OBJECTS_MAX: u64 = 256;
 
@@ -67,7 +67,6 @@ impl Inventory {
         self.slots[slot as usize].get_or_insert(Slot::new(object)).object = object;
     }
 
-    /// Registers a chunk that was appended to its object.
     pub fn add_chunk(&mut self, chunk: &Chunk) {
         if let Some(slot) = &mut self.slots[chunk.slot as usize] {
             slot.object.len = chunk.offset + chunk.stored_len;
@@ -115,8 +114,7 @@ impl Inventory {
     /// unused objects go first, which bounds the store's size. The least used follow until few enough remain,
     /// which bounds a download's requests. `unsent` bytes are still to be stored.
     ///
-    /// Live saves compact rarely but in bulk. If they moved a few chunks next to frequently changing chunks,
-    /// the next save would move them again.
+    /// Live saves compact rarely but in bulk: a few chunks moved beside volatile ones would soon move again.
     pub fn choose_leaving(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
         let mut slots: Vec<&mut Slot> =
             self.slots.iter_mut().flatten().filter(|it| it.references > 0).collect();
@@ -162,7 +160,7 @@ impl Inventory {
         self.slots.iter().map(|slot| slot.map(|slot| slot.object)).collect()
     }
 
-    /// Forgets unreferenced chunks and objects, which may be collected once this save is the head.
+    /// Forgets unreferenced chunks and objects, which become garbage once this save is the key's latest.
     pub fn sweep(&mut self) {
         for hash in std::mem::take(&mut self.unreferenced) {
             if self.by_hash.get(&hash).is_some_and(|indexed| indexed.references == 0) {

@@ -1,4 +1,4 @@
-//! The items in a listing's leaves, and the encoding of pages.
+//! The items (inodes, names and extents) in the leaf pages of a save's listing, and the encoding of pages.
 
 use crate::chunk::Extent;
 use crate::tree::{Kind, Node};

@@ -29,7 +29,7 @@ const LEAF_BYTES_MAX: usize = 3 << 10;
 /// The target and the maximum number of leaves in an index page.
 const INDEX_LEAVES: usize = 64;
 const INDEX_LEAVES_MAX: usize = 128;
-/// The open leaf is encoded and split above this many items, which bounds its memory.
+/// The leaf being edited is encoded and split above this many items, which bounds its memory.
 const OPEN_ITEMS_MAX: usize = 1_024;
 
 #[derive(Default)]
@@ -37,7 +37,7 @@ struct Leaf {
     bytes: Box<[u8]>,
     /// The leaf's location in the store, or `None` if the leaf has changed.
     stored: Option<Chunk>,
-    /// The slots that the leaf's extents refer to.
+    /// The indexes, among the save's objects, of those that hold the data of this leaf's extents.
     slots: Box<[u32]>,
 }
 
@@ -134,7 +134,7 @@ impl Catalog {
         self.index.values().copied().chain(self.leaves.values().map(|leaf| leaf.stored)).flatten()
     }
 
-    /// Marks the pages in objects being dropped as changed, and returns the files with extents there.
+    /// Marks the pages stored in objects being compacted as changed. Returns the files with data there.
     pub fn evacuate(&mut self) -> Result<Vec<SavedId>> {
         self.close()?;
         let is_leaving = |slot: u32| self.inventory.is_leaving(slot);
@@ -156,7 +156,7 @@ impl Catalog {
         Ok(ids)
     }
 
-    /// Estimates the bytes that [`Self::write_pages`] will store. Also releases the changed pages.
+    /// Estimates the bytes that [`Self::write_pages`] will store. Drops references to outdated pages.
     pub fn changed_bytes(&mut self) -> Result<u64> {
         self.close()?;
         let keys = self.changed_index_pages().into_iter();

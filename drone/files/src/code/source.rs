@@ -18,7 +18,6 @@ pub(super) struct SourceEntry {
     pub parent: Option<usize>,
     pub path: PathBuf,
     pub kind: Kind,
-    /// The target of a symbolic link. Empty for other kinds.
     pub target: PathBuf,
 }
 

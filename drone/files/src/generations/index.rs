@@ -1,4 +1,4 @@
-//! The index of a backup: its encoding, its clock, and which generations it keeps. No IO.
+//! The index of a backup: its encoding, its clock, and which runs (*generations*) it keeps. No IO.
 
 use super::kept::{KeptSaves, RunStamp};
 use crate::chunk::ZSTD_LEVEL;
@@ -27,16 +27,16 @@ pub struct BackupGeneration {
     pub failed_keys: u64,
     /// The number of this generation's backup of the controllers.
     pub controllers: Option<u64>,
-    /// When the next generation was made, by the index's clock. Age counts from here, so that a pause between
-    /// runs expires nothing.
+    /// When the next generation was made, by the backup's own clock. Age counts from here, so that a gap
+    /// between backup runs expires nothing.
     pub(super) superseded_ms: Option<u64>,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct GenerationIndex {
-    /// The retention; 0 keeps only the last generation.
+    /// How long a superseded generation is kept, in milliseconds. With 0, only the last one is.
     pub keep_ms: u64,
-    /// The total cluster time between runs. Ages use this clock, so a wrong wall clock expires nothing.
+    /// The cluster time elapsed between backup runs, in total. Ages use it, as a wall clock may be wrong.
     pub clock_ms: u64,
     /// The cluster id and the cluster time of the last run.
     cluster: (String, u64),
@@ -61,7 +61,7 @@ impl GenerationIndex {
         RunStamp { generation: last.saturating_add(1), clock_ms: self.clock_ms }
     }
 
-    /// Adds a generation, and drops the expired generations.
+    /// Records a new backup run, and drops the expired generations.
     pub fn push(&mut self, new: BackupGeneration) {
         if let Some(last) = self.generations.last_mut() {
             last.superseded_ms = Some(self.clock_ms);

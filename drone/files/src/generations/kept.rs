@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The number of the generation being made, and the time by the index's clock.
+/// The number of the backup generation being made, and the time by the backup's own clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunStamp {
     pub generation: u64,
@@ -16,19 +16,19 @@ pub(super) struct RunStamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum SaveHold {
-    /// Kept for the full retention after this time, by the index's clock.
+    /// Kept for the backup's whole retention period after this time, by the backup's own clock.
     Since(u64),
     /// Kept until the key is deleted, because a restored cluster continued without this save.
     SetAside,
 }
 
-/// A save that was a key's head, or one of its checkpoints, in a range of generations.
+/// A key's latest save or one of its checkpoints, with the range of backup generations that include it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptSave {
     pub save: Save,
-    /// The checkpoint's name.
+    /// The checkpoint's name, or `None` if this save is kept for having been the key's latest.
     pub name: Option<String>,
-    /// The damage that a run found in this save and could not repair.
+    /// The damage that a backup run found in this save and could not repair.
     pub damage: Option<String>,
     since: u64,
     /// The first generation that does not include this save.
@@ -55,9 +55,9 @@ pub struct KeptSaves {
     /// For a key that is not in the index: its newest save and the cause, if that save is unusable.
     #[serde(skip)]
     pub unreadable: Option<(SaveId, String)>,
-    /// The source's epoch when the checkpoints were recorded.
+    /// The cluster's epoch when the checkpoints were recorded. A restore of the cluster raises it.
     epoch: u64,
-    /// When the key's saves were last read in full, by the index's clock.
+    /// When the key's saves were last read in full, by the backup's own clock.
     pub(super) read_ms: u64,
 }
 
@@ -79,7 +79,7 @@ impl KeptSaves {
         current.filter_map(|kept| Some((kept.name.clone()?, kept.save))).collect()
     }
 
-    /// Returns the key's head as of the last run that copied it.
+    /// Returns the key's latest save as of the last backup run that copied it.
     pub fn head_id(&self) -> Option<SaveId> {
         self.head().map(|head| head.save.id)
     }
@@ -92,7 +92,7 @@ impl KeptSaves {
         self.saves.iter().map(|kept| kept.save.id).max()
     }
 
-    /// Makes `save` the head. `earlier` is the history in its manifest.
+    /// Records `save` as the key's latest. `earlier` is the history in its manifest.
     pub(super) fn advance(&mut self, save: Save, earlier: &[Save], hold: Option<SaveHold>, now: RunStamp) {
         if self.head().is_some_and(|head| head.save.id == save.id) {
             return;
@@ -101,7 +101,7 @@ impl KeptSaves {
         for kept in &mut self.saves {
             let is_deleted = deletion.is_some_and(|deletion| kept.save.id < deletion.id);
             if is_deleted && (kept.until.is_none() || kept.is_set_aside()) {
-                // Thinning the generations must not shorten the time in which a deletion can be undone.
+                // Keep the save even if its generations expire, so that the deletion can still be undone.
                 kept.hold = Some(SaveHold::Since(now.clock_ms));
                 kept.until.get_or_insert(now.generation);
             } else if kept.is_head() {
@@ -121,7 +121,7 @@ impl KeptSaves {
         });
     }
 
-    /// Records the checkpoints. One that vanishes between epochs is set aside, as a restore may have lost it.
+    /// Records the checkpoints. One that vanishes across a cluster restore is kept, as it may have been lost.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };
@@ -146,7 +146,7 @@ impl KeptSaves {
         }
     }
 
-    /// Drops saves outside `generations`, unless the head is damaged. Returns true if any was dropped.
+    /// Drops saves outside `generations`, unless the latest save is damaged. Returns true if it drops any.
     pub(super) fn expire(&mut self, generations: &[u64], clock_ms: u64, keep_ms: u64) -> bool {
         if self.head().is_some_and(|head| head.damage.is_some()) {
             return false;

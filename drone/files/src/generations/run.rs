@@ -18,25 +18,25 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const KEYS_AT_ONCE: usize = 8;
 const DEFAULT_KEEP_MS: u64 = 7 * DAY_MS;
-/// Each key is scrubbed once in this period, which leaves a day of the week for late runs.
+/// Each key's saves are read and verified once in this period: a week, less a day for late runs.
 const READ_PERIOD_MS: u64 = 6 * DAY_MS;
 const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
-/// A run starts scrubbing no further key after this long, because other runs may be waiting.
+/// After this long, a backup run starts verifying no further key, because other runs may be waiting.
 const READ_TIME_MAX: Duration = Duration::from_secs(10 * 60);
-/// How much a run scrubs beyond the keys that are due, so that a small backup is always read in full.
+/// How much a run verifies beyond the keys that are due, so that a small backup is always read in full.
 const EXTRA_BYTES_MAX: u64 = 16 << 20;
-/// The minimum cost of a key in that budget, which bounds the requests for small keys.
+/// The least that a key counts against [`EXTRA_BYTES_MAX`], which bounds the requests for small keys.
 const KEY_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Debug, Clone)]
 pub struct BackupSettings {
-    /// The retention to record. Defaults to the recorded retention, or else to seven days.
+    /// How long to keep old generations. Defaults to the backup's recorded setting, or else seven days.
     pub keep_ms: Option<u64>,
-    /// Whether to scrub every key, rather than only the keys that are due.
+    /// Whether to read and verify every key's saves, rather than only those of the keys that are due.
     pub reads_all: bool,
     pub cluster_id: String,
     pub cluster_ms: u64,
-    /// The epoch in which the cluster owns the source.
+    /// The epoch of the cluster's ownership claim on the store that is backed up.
     pub epoch: u64,
     /// The wall-clock time, which labels the generation.
     pub wall_ms: u64,
@@ -45,7 +45,6 @@ pub struct BackupSettings {
 /// The results of a run. Keys are identified by namespace and name.
 #[derive(Debug, Default)]
 pub struct BackupReport {
-    /// The number of generations in the target after the run.
     pub generations: usize,
     pub repaired_objects: u64,
     /// The keys that could not be copied, checked or repaired, each with the first cause.
@@ -74,7 +73,7 @@ pub struct BackupRun<'a> {
 }
 
 impl<'a> BackupRun<'a> {
-    /// Starts a run and records the retention. `target` must already have the source's claims.
+    /// Starts a run and records its retention period. `target` must have the source's ownership claims.
     pub async fn begin(target: &Store, source: Source<'a>, settings: BackupSettings) -> Result<Self> {
         let mut backup = Backup::open(target).await?;
         let keep_ms = settings.keep_ms.or(backup.retention_ms).unwrap_or(DEFAULT_KEEP_MS);
@@ -88,12 +87,12 @@ impl<'a> BackupRun<'a> {
         Ok(Self { backup, source, settings, keep_ms, now, report })
     }
 
-    /// Returns the retention in force, or 0 if there is none.
+    /// Returns how long old generations are kept, or 0 if they are not.
     pub fn keep_ms(&self) -> u64 {
         self.keep_ms
     }
 
-    /// Copies a key's head and checkpoints to the target. Returns the bytes, or `None` if nothing changed.
+    /// Backs up a key's latest save and checkpoints. Returns the bytes, or `None` if nothing changed.
     pub async fn copy(
         &self,
         key: &KeyStore,
@@ -115,7 +114,7 @@ impl<'a> BackupRun<'a> {
                 kept.unreadable = None;
             }
             if was_damaged {
-                // Verify the key, since the new head may share the damaged object.
+                // Verify the key's saves, since the newly copied one may share the damaged object.
                 self.read(key, &mut kept).await?;
             }
             self.backup.record(key, kept.clone());
@@ -156,7 +155,7 @@ impl<'a> BackupRun<'a> {
         });
     }
 
-    /// Records the generation, then collects and scrubs. Keys that were not copied keep their saves.
+    /// Records this run, deletes garbage and verifies saves. Keys that were not copied keep their saves.
     pub async fn finish(mut self, controllers: Option<u64>) -> Result<BackupReport> {
         let keys = self.backup.keys().await?;
         let checked = self.each_key(keys.iter().collect(), |key| self.check(key)).await;
@@ -233,7 +232,7 @@ impl<'a> BackupRun<'a> {
         Ok(survey)
     }
 
-    /// Scrubs and repairs a key. A damaged head fails every run; a damaged earlier save, only the first.
+    /// Verifies and repairs a key's saves. Damage in the latest fails every run; in an earlier, only one.
     async fn read(&self, key: &KeyStore, kept: &mut KeptSaves) -> Result<()> {
         let (namespace, name) = key.names();
         let source = self.source.store.key(namespace, name);
@@ -324,7 +323,7 @@ impl<'a> BackupRun<'a> {
         key.delete_objects(survey.garbage.into_iter().collect()).await
     }
 
-    /// Scrubs the keys that are due, least recently read first.
+    /// Reads and verifies the saves of the keys that are due, least recently read first.
     async fn read_share(&self, mut keys: Vec<(&KeyStore, KeySurvey)>) {
         let read_ms = |key: &KeyStore| self.backup.recorded(key).read_ms;
         keys.sort_by_cached_key(|(key, _)| read_ms(key));
@@ -378,7 +377,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
     Ok(survey)
 }
 
-/// Returns true if `name` is due for a scrub. A hash of the name spreads the scrubs over the period.
+/// Returns true if the key `name` is due to be verified. Its hash spreads the keys over the period.
 fn is_due(name: &[u8], read_ms: u64, now_ms: u64) -> bool {
     let period_of = |ms: u64| ms.saturating_add(xxh3_64(name) % READ_PERIOD_MS) / READ_PERIOD_MS;
     period_of(read_ms) < period_of(now_ms)

@@ -14,7 +14,7 @@ use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
 
-/// The source cannot repair the index, so it is stored twice.
+/// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
 const INDEX_COPIES: [u8; 2] = [1, 2];
 
 /// The serial number of an index, and the number of its copy.
@@ -42,14 +42,13 @@ pub struct Backup {
     pub(super) store: Store,
     pub(super) index: Mutex<GenerationIndex>,
     stored: Vec<IndexName>,
-    /// The recorded retention. `Some(0)` is an explicit choice, and `None` means the default.
+    /// How long old generations are kept. `Some(0)` is an explicit choice, and `None` means the default.
     pub(super) retention_ms: Option<u64>,
     pub(super) index_damage: Option<String>,
 }
 
 impl Backup {
-    /// Reads the index. If it is missing or damaged, the backup opens without generations or checkpoint
-    /// names.
+    /// Reads the index. Without an intact one, the backup opens with no generations or checkpoint names.
     pub async fn open(store: &Store) -> Result<Self> {
         if store.claims().await?.is_empty() {
             let mount = if store.directory().is_some() { ", and that its storage is mounted" } else { "" };
@@ -68,7 +67,7 @@ impl Backup {
                 }
             }
             if intact < stored.len() && list_indexes(store).await? != stored {
-                // A run has replaced the index meanwhile.
+                // A backup run has replaced the index meanwhile, so try again.
                 continue;
             }
             let mut index = blocking(move || {
@@ -90,7 +89,7 @@ impl Backup {
         }
     }
 
-    /// Returns the recorded retention, or 0 if there is none.
+    /// Returns how long old generations are kept, or 0 if no period is recorded.
     pub fn keep_ms(&self) -> u64 {
         self.index.lock().keep_ms
     }
@@ -127,7 +126,7 @@ impl Backup {
                 (Ok(manifest), _) => kept.advance(manifest.save, &manifest.earlier, hold, now),
                 (Err(_), Some(deletion)) => kept.advance(deletion, &[], hold, now),
                 (Err(why), None) if known.is_none() => kept.unreadable = Some((id, why)),
-                // An unfinished run has copied this manifest for the chunks in it.
+                // Not a complete save: an unfinished backup run copied this manifest only for its chunks.
                 (Err(_), None) => {}
             }
         }
@@ -209,7 +208,7 @@ impl Backup {
         Ok(is_found)
     }
 
-    /// Fails if another run has written an index. The cluster's lock misses runs that use another URL.
+    /// Fails if another run has written an index. The cluster's backup lock misses runs via another URL.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
         if list_indexes(&self.store).await?.iter().all(|name| self.stored.contains(name)) {
             return Ok(());

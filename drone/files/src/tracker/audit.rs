@@ -1,4 +1,4 @@
-//! Compares a tracker with the disk, ignoring watches and stamps. Differences are logged, counted and saved.
+//! Compares a tracker with the disk, not trusting inotify or timestamps. Logs, counts and saves differences.
 
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
@@ -12,7 +12,6 @@ use crate::tree::Kind;
 
 const WINDOW_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
-/// The position at which an audit resumes.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AuditCursor {
     id: Id,
@@ -60,7 +59,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Counts a stamp that changed without an event as missed, unless its event may still arrive.
+    /// Counts a metadata change that inotify did not report as missed, unless its event may still arrive.
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();
@@ -112,7 +111,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Returns true if the tracker assumes that the base has this file's current content.
+    /// Returns true if the tracker assumes that the last save has this file's current content.
     pub fn is_believed_saved(&self, id: Id) -> bool {
         let changes = &self.changes;
         self.mirror[id].kind() == Kind::File

@@ -1,4 +1,4 @@
-//! Waits for a file's direct writes, which move its stamp when they begin and may land much later.
+//! Waits for a file's `O_DIRECT` writes, which set its timestamps when they begin and may land much later.
 //!
 //! Linux has no call for this: `fsync` ignores writes in flight, and `fallocate` and `ftruncate` set the
 //! file's times. However, two ioctls on a pair of files lock both and wait for their direct I/O
@@ -32,7 +32,7 @@ const SCRATCH_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct DirectWrites {
-    /// The error of the last wait for a large file, if it failed.
+    /// The error of the last wait for a large file's direct writes, if it failed.
     pub failure: Cell<Option<ErrorKind>>,
 }
 

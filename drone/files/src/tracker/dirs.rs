@@ -1,4 +1,4 @@
-//! Opens the directories of a mirror, which may be out of date.
+//! Opens directories by their paths in the tracker's in-memory mirror, which may be out of date.
 
 use super::mirror::{Id, Mirror, ROOT};
 use crate::disk::{DIRECTORY, disk_error, inode, open_in, open_root};

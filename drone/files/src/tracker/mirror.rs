@@ -23,7 +23,8 @@ pub(crate) struct Mirrored {
     pub saved_id: Option<SavedId>,
     /// True if this directory's names may differ from the mirror's without any event to report it.
     pub needs_listing: bool,
-    /// True if a stop has seen this file's stamp when it was not fresh, and it has not moved since.
+    /// True if this file's stamp was seen while the backend was paused, was by then too old to hide a change,
+    /// and has not moved since.
     pub is_quiesced: bool,
     pub is_sqlite_log: bool,
 }

@@ -67,13 +67,14 @@ enum Task {
     Visit(Id),
 }
 
-/// Two inotify instances, since a directory's watch also reports its children, which would flood `names`.
+/// Two inotify instances. In a single one, a directory's watch for attributes would also report every write
+/// to its children, and flood the events about names.
 struct Watches {
     inodes: Inotify,
     names: Inotify,
 }
 
-/// The differences between the mirror and the catalog.
+/// The differences between the directory as last seen (the mirror) and its last save (the catalog).
 #[derive(Default)]
 pub(crate) struct Changes {
     /// The inodes whose attributes or names have changed.
@@ -93,7 +94,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// Returns true if a capture is needed, regardless of the doubtful files.
+    /// Returns true if anything is known to need saving. Ignores files that only may have changed.
     pub fn are_any(&self) -> bool {
         self.needs_save || !self.unread.is_empty()
     }
@@ -102,21 +103,19 @@ impl Changes {
 pub(crate) struct Tracker {
     dir: PathBuf,
     exclude: Exclude,
-    /// `None` for a directory without writers.
+    /// The source of inotify watches. `None` for a directory without writers.
     pool: Option<WatchPool>,
     has_trusted_times: bool,
-    /// The cached result of the probe for fine-grained timestamps.
     has_fine_times: Option<bool>,
     direct_writes: DirectWrites,
     pub mirror: Mirror,
     pub changes: Changes,
     /// The time at which the directory equalled the save that it will first be compared with, if known.
     baseline: Option<Baseline>,
-    /// True until the mirror is complete. Meanwhile, inodes older than the baseline are not changes.
+    /// True until the first scan is complete. Meanwhile, inodes older than `baseline` are not changes.
     is_first_scan: bool,
     watches: Option<Watches>,
     candidates: BTreeSet<Id>,
-    /// The tasks of the current refresh.
     tasks: BTreeSet<Task>,
     /// The tasks deferred to the next refresh.
     later: BTreeSet<Task>,
@@ -128,7 +127,7 @@ pub(crate) struct Tracker {
     moves: u64,
     operations: u32,
     purpose: Purpose,
-    /// True if there were too many candidates to poll at any time during this refresh.
+    /// True if, at any time during this refresh, there were too many unwatched inodes to poll.
     has_many_candidates: bool,
     has_overflowed: bool,
     is_refused: bool,
@@ -206,7 +205,7 @@ impl Tracker {
         self.moves + self.relinks
     }
 
-    /// Returns an inode's attributes for a save. Its ACL is missed if it was renamed since the refresh.
+    /// Returns an inode's attributes for a save. Misses its ACL if the inode was renamed since the refresh.
     pub fn node_to_save(&self, dirs: &mut Dirs, id: Id) -> Node {
         let node = self.mirror[id].stamp.node;
         if node.kind == Kind::Symlink || !acl::favours_group(node.mode) {
@@ -350,7 +349,7 @@ impl Tracker {
         added.is_ok()
     }
 
-    /// Removes an inode's watch and makes it a candidate. Opening a file would end its watch anyway.
+    /// Removes an inode's inotify watch, so that it is polled. Opening a file would end its watch anyway.
     fn unwatch(&mut self, id: Id) {
         self.candidates.insert(id);
         if let Some(watches) = &mut self.watches {

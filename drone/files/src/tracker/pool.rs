@@ -12,7 +12,7 @@ pub struct WatchPool(Arc<PoolCounts>);
 struct PoolCounts {
     instances: AtomicUsize,
     watches: AtomicUsize,
-    /// The number of tracked directories that were refused an instance or a watch.
+    /// The number of tracked directories that were refused an inotify instance or watch.
     short: AtomicUsize,
     missed_changes: AtomicU64,
 }
@@ -27,7 +27,7 @@ impl WatchPool {
         Self::new(limit("max_user_instances") / 2, limit("max_user_watches") / 4 * 3)
     }
 
-    /// Creates a pool. Each tracker takes two instances, a watch per inode, and another per directory.
+    /// Creates a pool. A tracker takes two inotify instances, a watch per inode, and another per directory.
     pub fn new(instances: usize, watches: usize) -> Self {
         Self(Arc::new(PoolCounts {
             instances: instances.into(),
@@ -36,12 +36,12 @@ impl WatchPool {
         }))
     }
 
-    /// Returns true if any directory lacks watches, and must be scanned during its stops.
+    /// Returns true if any directory lacks inotify watches, so it is scanned while its backend is paused.
     pub fn is_short(&self) -> bool {
         self.0.short.load(Relaxed) > 0
     }
 
-    /// Returns the number of changes that only an audit or a final save has found. Each is a bug.
+    /// Returns how many changes tracking has missed, and an audit or a final save has found. Each is a bug.
     pub fn missed_changes(&self) -> u64 {
         self.0.missed_changes.load(Relaxed)
     }
@@ -79,7 +79,7 @@ fn take(left: &AtomicUsize) -> bool {
     left.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok()
 }
 
-/// Counts a directory as short of watches until it is dropped.
+/// Counts a directory as short of inotify watches until this value is dropped.
 pub(super) struct Shortage(WatchPool);
 
 impl Drop for Shortage {

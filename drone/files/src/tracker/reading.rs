@@ -1,7 +1,7 @@
 //! Opens a tracker's files, and decides whether a read stays valid as long as the stamp is unchanged.
 //!
-//! A read can be trusted if the stamp is not fresh and no write is in progress. A read lease proves the
-//! latter. If the file is open for writing, each kind of write has to be ruled out:
+//! A read can be trusted if the stamp is too old to hide a change (not *fresh*) and no write is in progress.
+//! A read lease proves the latter. If the file is open for writing, each kind of write has to be ruled out:
 //!
 //! | the write | why none is left |
 //! | --- | --- |
@@ -36,7 +36,7 @@ use std::path::Path;
 const F_SETSIG: libc::c_int = 10;
 /// A read of a file in use rechecks the stamp after this many blocks, and aborts if it has moved.
 const BLOCKS_PER_CHECK: usize = 256;
-/// Each writeback waits for the disk, so with more files than this a lease is tried first.
+/// Flushing a file waits for the disk, so with more files than this a read lease is tried first.
 const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
@@ -48,7 +48,7 @@ pub(crate) struct Witness<'a> {
 }
 
 impl<'a> Witness<'a> {
-    /// Call this only when no file's stamp is fresh, so that one answer holds for all files.
+    /// Call this only when no stamp is [fresh](Stamp::is_fresh), so that one query holds for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -72,9 +72,9 @@ impl<'a> Witness<'a> {
 pub(crate) enum Moment<'a> {
     /// The file is only compared, so the read need not stay valid.
     Compare,
-    /// The writers are stopped. A lease cannot disturb them, but a writeback would take too long.
+    /// The writers are stopped. A read lease cannot disturb them, but flushing the file would take too long.
     Stop,
-    /// The writers are running. Leases are tried on quiet files, or on all if writebacks would take too long.
+    /// The writers are running. A read lease is tried on idle files, or on all if too many to flush.
     Running { witness: &'a Witness<'a>, are_many: bool },
     /// The writers are running. After its stamp settled, the file was found unmapped and write-protected.
     Unmapped { witness: &'a Witness<'a> },
@@ -85,13 +85,13 @@ pub(crate) struct OpenFile {
     id: Id,
     file: File,
     is_watched: bool,
-    /// Whether to wait for the file's lock after the read, to catch a call that sets the stamp at its end.
+    /// Whether to wait for the file's lock after the read, to catch a system call that sets its times last.
     waits_after_read: bool,
     /// True if any write during the read moves the stamp, except a direct write.
     pub is_stable: bool,
     /// True if any write during or after the read moves the stamp.
     pub is_trusted: bool,
-    /// The stamp is not trusted, but might be after a stop.
+    /// True if the read is not trusted, but a later one might be once the backend has been paused.
     pub may_gain_by_stop: bool,
 }
 
@@ -106,13 +106,14 @@ impl OpenFile {
 }
 
 impl Tracker {
-    /// Waits until the stamps of `ids` are not fresh, if that takes only a clock tick.
+    /// Waits until a change to any of `ids` would alter its stamp, if that takes only a clock tick.
     pub fn outlast_stamps(&self, ids: &[Id]) {
         let latest = ids.iter().map(|&id| self.mirror[id].stamp).filter(|stamp| stamp.is_fresh());
         latest.for_each(|stamp| stamp.outlast());
     }
 
-    /// Returns the files to pass to [`Self::quiesce`] if the stop holds. Call in a stop, after a refresh.
+    /// Returns the files to pass to [`Self::quiesce`] if the writers stay stopped long enough. Call this
+    /// while they are stopped, after a refresh.
     pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
         let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
         ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
@@ -124,8 +125,7 @@ impl Tracker {
             .for_each(|(id, stamp)| self.mirror[id].is_quiesced |= self.mirror[id].stamp == stamp);
     }
 
-    /// Makes the next write through any mapping of these files fault, which moves the stamp. Returns false if
-    /// a file is gone or cannot be written back.
+    /// Makes the next mapped write to these files move their stamps. Returns false if one can't be flushed.
     pub fn write_protect(&mut self, ids: &[Id], pace: Pace<'_>) -> Result<bool> {
         let mut dirs = Dirs::new(&self.dir)?;
         for &id in ids {
@@ -192,8 +192,7 @@ impl Tracker {
         Ok(Some(open))
     }
 
-    /// Passes the blocks in `range` to `each`, like [`read_blocks`]. Returns false, possibly early, if the
-    /// file's stamp has moved meanwhile.
+    /// Like [`read_blocks`] for `range`. Returns false, possibly early, if the file's stamp moves meanwhile.
     pub fn read(
         &mut self,
         open: &OpenFile,
@@ -224,7 +223,7 @@ impl Tracker {
         }
     }
 
-    /// Records that the file was read completely, and marks it as doubtful unless the read is trusted.
+    /// Records that the file was read completely. Unless the read is trusted, the next save rereads it.
     pub fn accept(&mut self, open: OpenFile) {
         self.changes.unread.remove(&open.id);
         if open.is_trusted {
@@ -251,7 +250,7 @@ impl Tracker {
         Ok(true)
     }
 
-    /// Returns true if an event will precede any further write. The caller must then recheck the stamp.
+    /// Returns true if inotify will report any further write first. The caller must then recheck the stamp.
     fn watch_file(&mut self, id: Id, file: &File) -> bool {
         self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
     }

@@ -55,7 +55,7 @@ impl Tracker {
         check_count(self.mirror.entries())?;
         check_names(self.mirror.text_bytes())?;
         let is_complete = self.is_complete();
-        // Only a stop tries to watch every candidate.
+        // Refreshes try to watch every inode only while the backend is paused, so only those end a shortage.
         if is_complete && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
             self.shortage = None;
         }
@@ -265,7 +265,7 @@ impl Tracker {
         self.enqueue(id);
     }
 
-    /// Records a possible rename in `dir`. Only needed with watches: otherwise both stamps reveal it.
+    /// Records a possible rename in `dir`. Without inotify, the two directories' stamps reveal it anyway.
     fn note_rename(&mut self, dir: Id) {
         if self.is_watched() {
             self.renamed_in.insert(dir);
@@ -306,7 +306,8 @@ impl Tracker {
         }
     }
 
-    /// Limits leases, which can fail a backend's `open`, to stops and to quiet files too numerous to poll.
+    /// Returns true if a read lease, which can fail a backend's `open`, may be taken: while the backend is
+    /// paused, or on an idle file when there are too many to poll.
     fn may_lease_now(&mut self, id: Id) -> bool {
         self.has_many_candidates |= self.candidates.len() as u64 >= WATCHED_ENTRIES_MIN;
         self.purpose == Purpose::Stop

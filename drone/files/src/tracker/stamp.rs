@@ -97,7 +97,7 @@ impl Stamp {
         self.changed.saturating_add(if self.changed % SECOND_NS == 0 { SECOND_NS } else { 0 })
     }
 
-    /// Returns true if a change now could leave the stamp as is. A stamp far in the future is not fresh.
+    /// Returns true if the stamp is so recent that a change might not alter it. False if far in the future.
     pub(super) fn is_fresh(&self) -> bool {
         let now = now(ClockId::RealtimeCoarse);
         self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)
@@ -113,7 +113,7 @@ impl Stamp {
         self.latest() < now(ClockId::RealtimeCoarse) - SECOND_NS
     }
 
-    /// Waits until the stamp is not fresh, for at most two ticks.
+    /// Waits, for at most two clock ticks, until any further change would alter the stamp.
     pub(super) fn outlast(&self) {
         for _ in 0..2 * TICK_MS_MAX * i64::from(POLLS_PER_MS) {
             if !self.is_fresh() || self.changed % SECOND_NS == 0 {

@@ -13,11 +13,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const ENGINE_MS_MAX: i64 = 10_000;
-/// How long to wait for a start. A stalled engine may start a command long after the drone gave up.
+/// How long to wait for a command to start. A stalled engine may start it long after the drone gave up.
 const START_MAX: Duration = Duration::from_secs(600);
 const START_POLL_MIN: Duration = Duration::from_millis(20);
 const START_POLL_MAX: Duration = Duration::from_secs(1);
-/// Docker closes a command's pipes 4 s after its exit. Pipes that stay open this long are not its own.
+/// Docker closes a command's pipes 4 s after its exit. Pipes still open after this long are another's.
 const RELEASE_MAX: Duration = Duration::from_secs(30);
 const RELEASE_POLL: Duration = Duration::from_millis(200);
 
@@ -29,7 +29,7 @@ pub(super) struct InspectedExec {
     pub pid: i32,
     pub running: bool,
     exit_code: Option<i32>,
-    /// Marks the exit in Podman, which reports the exit code 0 from the start.
+    /// True once the command has exited in Podman, which reports the exit code 0 even before that.
     #[serde(default)]
     can_remove: bool,
 }

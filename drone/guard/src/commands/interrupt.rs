@@ -18,7 +18,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 /// The limit on rescans for processes that were forked while their parents were being stopped.
 const SCANS_MAX: usize = 16;
-/// Fields of `/proc/PID/stat`.
+/// The numbers of two fields of `/proc/PID/stat`.
 const FOREGROUND_GROUP: usize = 8;
 const IGNORED_SIGNALS: usize = 33;
 
@@ -26,7 +26,6 @@ const IGNORED_SIGNALS: usize = 33;
 pub(super) enum Interruption {
     /// The caller has disconnected. As with ssh, this spares `nohup` and a terminal's background jobs.
     HangUp { is_terminal: bool, is_input_cut: bool },
-    /// Kill every process of the command.
     Kill,
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Commands {
     pending: Vec<PendingCommand>,
     /// The connection on which to report each running command's exit.
     running: BTreeMap<Pid, UnixStream>,
-    /// Counts the supervisors: each holds a clone.
+    /// Counts the running supervisor threads, each of which holds a clone.
     slots: Arc<()>,
 }
 

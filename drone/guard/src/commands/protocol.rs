@@ -46,7 +46,6 @@ pub enum CommandOrder {
     Kill,
 }
 
-/// A message from the guard.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandReport {
     Started,

@@ -71,8 +71,7 @@ pub(super) fn start(
         });
     }
     join_namespace(container)?;
-    // SAFETY: the guard's other threads may hold locks. The child needs only the allocator's, which the C
-    // library takes for a fork.
+    // SAFETY: of other threads' locks, the child needs only the allocator's, which libc takes for a fork.
     let forked = match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(child),
         Err(e) => Err(e.into()),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The capacity of a pipe.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// The pause after each chunk, since the guard's CPU time does not count against the backend's limit.
+/// The pause after discarding each chunk, since the backend's CPU limit does not cover the guard's work.
 const DISCARD_PAUSE: Duration = Duration::from_millis(5);
 /// An empty event mask. [`poll`] then waits only for the other end to close.
 pub(super) const CLOSED: libc::c_short = 0;

@@ -17,7 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const STACK_BYTES: usize = 256 * 1024;
-/// Docker ends a command's stream at its exit, or 2 s later if other processes still have its output open.
+/// If a command's stream outlasts its exit by this long, other processes have its output open: Docker ends
+/// the stream at once otherwise, and after 2 s in that case.
 const PROMPT_END: Duration = Duration::from_secs(1);
 
 /// A command's first process, which leads its session.
@@ -106,7 +107,7 @@ impl Supervisor {
         });
     }
 
-    /// Serves the drone's orders. `leader` is `None` after an exit, and an error if it cannot be signalled.
+    /// Serves the drone's orders. `leader` is `None` if the command exited, `Err` if it can't be signalled.
     fn run(mut self, leader: Result<Option<&Leader>, &str>) {
         let end = |interruption, pause: &mut dyn FnMut(Duration)| match leader {
             Ok(Some(leader)) if !processes::is_readable(leader.handle.as_raw_fd()) => {
@@ -133,7 +134,7 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("a command may outlast its caller: {e}"));
         }
-        // Drain pipes, but close a terminal at once to end nested shells. `nohup` detaches from it.
+        // Drain pipes, but close a terminal at once to end nested shells. `nohup` jobs don't use it.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {

@@ -4,7 +4,7 @@
 /// The name of a user or group that has only a number.
 pub const ACCOUNT_NAME: &str = "backend";
 
-/// A user as its backend sees it.
+/// The user that an isolated backend runs as, as it appears inside the sandbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
     pub name: String,

@@ -40,7 +40,6 @@ const HOST_NAME: &str = "localhost";
 const SCRATCH_BYTES_MIN: u64 = 1 << 20;
 const STACK_BYTES: usize = 256 * 1024;
 
-/// The drone's settings for a sandbox.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sandbox {
     pub resolv_conf: String,
@@ -62,7 +61,7 @@ pub fn ipc_limits(shared_memory_bytes: u64) -> [(&'static str, String); 3] {
     [
         ("kernel.shmall", (shared_memory_bytes / system_value(libc::_SC_PAGESIZE)).to_string()),
         ("kernel.msgmni", "128".to_owned()),
-        // Semaphores in a set and in all, operations in a call, and sets.
+        // The limits on semaphores per set, semaphores in total, operations per call, and sets.
         ("kernel.sem", "32000 128000 500 1024".to_owned()),
     ]
 }
@@ -78,7 +77,6 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
-/// The inputs for building a sandbox.
 struct Plan {
     arm: Arm,
     account: Account,

@@ -159,7 +159,6 @@ fn mount_kernel_interfaces() -> io::Result<()> {
     cgroups.map_or(Ok(()), |tree| tree.cover(CGROUPS))
 }
 
-/// The initial contents of a backend's `/run`.
 struct RunSkeleton {
     /// Empty directories, owned by the backend's user.
     dirs: Vec<PathBuf>,

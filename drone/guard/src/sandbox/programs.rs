@@ -18,7 +18,7 @@ fn top_entry(path: &Path) -> Option<PathBuf> {
 
 /// Returns the paths to mount read-only for a backend that runs as `uid`, outermost first.
 pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
-    // Use the drone's `PATH`, which only the operator can set, since `/run` has the host's sockets.
+    // Use the drone's `PATH`, not the backend's, which could name host sockets in `/run` to expose them.
     let search_path: Vec<PathBuf> = std::env::var_os("PATH").iter().flat_map(std::env::split_paths).collect();
     let in_run = search_path.iter().filter(|dir| dir.parent().is_some_and(|above| above.starts_with("/run")));
 

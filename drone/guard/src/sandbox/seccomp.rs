@@ -22,7 +22,7 @@ const X86_64: Abi = Abi { arch: 0xC000_003E, add_key: 248, socket: 41, socketcal
 const I386: Abi = Abi { arch: 0x4000_0003, add_key: 286, socket: 359, socketcall: Some(102) };
 const AARCH64: Abi = Abi { arch: 0xC000_00B7, add_key: 217, socket: 198, socketcall: None };
 const ARM: Abi = Abi { arch: 0x4000_0028, add_key: 309, socket: 281, socketcall: None };
-/// The x32 ABI has the numbers of x86-64 with this bit.
+/// The system call numbers of the x32 ABI are those of x86-64 with this bit set.
 const X32_BIT: u32 = 0x4000_0000;
 
 /// The number of `io_uring_setup`, which is the same in all ABIs.

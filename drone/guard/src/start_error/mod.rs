@@ -15,7 +15,7 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// The unit in which a [`SetupStage`] is added to an error number. The kernel's largest is 4095.
+/// A [`SetupStage`] is encoded in an error number as a multiple of this. Real ones end at 4095.
 const MARK: i32 = 0x1000;
 const SHOWN_MAX: usize = 200;
 

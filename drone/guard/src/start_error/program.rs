@@ -52,8 +52,7 @@ pub(super) fn obstacle(arm: &Arm, error: Errno) -> Option<String> {
     }
 }
 
-/// Describes a likely mistake in a command whose exec may still succeed, as when the C library passes an
-/// unrunnable file to `/bin/sh`.
+/// Describes a likely mistake in a command whose exec may still succeed, as by libc's fallback to `/bin/sh`.
 pub(super) fn warning(arm: &Arm) -> Option<String> {
     let name = arm.command.first()?;
     let program = find(arm, name).filter(|program| is_executable(program))?;
