@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The revocation signal of one [`holdfast_api::proxy::TokenHolder`], shared by its routes and requests.
+/// Signals that a [`holdfast_api::proxy::TokenHolder`]'s token is revoked. Its routes and requests share it.
 #[derive(Debug, Default)]
 pub(crate) struct Holder {
     pub(crate) closed: CancellationToken,
@@ -34,14 +34,14 @@ pub(crate) fn closable(task: impl Future<Output = ()>) -> impl Future<Output = (
     SERVED.scope(RefCell::default(), select(Box::pin(task), poll_fn(poll_closed)).map(drop))
 }
 
-/// Sets the token holder that the current task serves.
+/// Ties the current task to a token's revocation signal, or unties it with `None`.
 pub(crate) fn serve(holder: Option<Arc<Holder>>) {
     let served =
         holder.map(|holder| Served { closed: Box::pin(holder.closed.clone().cancelled_owned()), holder });
     let _ = SERVED.try_with(|current| current.replace(served));
 }
 
-/// Returns the token holder that the current task serves.
+/// Returns the revocation signal of the token whose request the current task serves.
 pub(crate) fn holder() -> Option<Arc<Holder>> {
     SERVED.try_with(|current| current.borrow().as_ref().map(|served| served.holder.clone())).ok().flatten()
 }

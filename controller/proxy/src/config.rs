@@ -20,7 +20,6 @@ use std::time::Duration;
 const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
 const NAME_PREFIX: &str = "px";
 
-/// The signals that stop a proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StopSignal {
     Term,

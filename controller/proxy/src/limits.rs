@@ -18,7 +18,7 @@ pub struct Limits {
     pub hold_navigation: Duration,
     /// Timeout for connecting to a backend.
     pub connect: Duration,
-    /// Timeout for a backend's response head, from the last part of the request. Browsers wait as long.
+    /// Timeout for a backend's response head, counted from the request's last part. Browsers wait as long.
     pub response: Duration,
     /// How long requests and upgraded connections may continue when the proxy is stopped.
     pub stop: Duration,

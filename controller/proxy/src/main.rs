@@ -1,5 +1,3 @@
-//! The `holdfast-proxy` executable.
-
 use holdfast_api::Build;
 use std::process::ExitCode;
 

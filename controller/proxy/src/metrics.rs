@@ -23,7 +23,7 @@ pub(crate) struct Metrics {
     /// Requests that wait for a route.
     pub(crate) held: Gauge,
     save_waits: Histogram,
-    /// Responses that were dropped because no save was confirmed.
+    /// Responses that were dropped because no save of the backend's files was confirmed.
     pub(crate) save_failures: Counter,
 }
 

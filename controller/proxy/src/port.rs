@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The listen backlog, large enough for all clients of another proxy. The kernel caps it at `somaxconn`.
+/// The listen backlog. It fits all clients of a failed proxy at once. The kernel caps it at `somaxconn`.
 const BACKLOG: i32 = 65_535;
 /// How long systemd may take to close its copy of an inherited socket.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -94,7 +94,6 @@ impl Proxy {
         self.routes.lock()
     }
 
-    /// Returns the milliseconds since the proxy started.
     pub(crate) fn now_ms(&self) -> u64 {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
@@ -105,7 +104,6 @@ impl Proxy {
         has_certificates && self.routes().is_connected && !self.stopping.is_cancelled()
     }
 
-    /// Returns the proxy's current metrics and readiness.
     pub(crate) fn report(&self) -> Report {
         let (routes, awaited) = self.routes().counts();
         let is_connected = self.routes().is_connected;
@@ -130,7 +128,7 @@ impl Proxy {
         }
     }
 
-    /// Looks up a connection token or a key URL question, in the cache or else at the controller.
+    /// Looks up a connection token, or a key URL's [`Question`] as text, in the cache or at the controller.
     pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, Own> {
         let lookup = self.routes().lookup(token, self.now_ms());
         let answer = match lookup {
@@ -179,7 +177,7 @@ impl Proxy {
             let run = async move {
                 let [client, backend] = tunnel::upgrade(client, backend).await?;
                 match gate {
-                    // Box the held stream, or it would enlarge the future of every other tunnel.
+                    // Box the stream that waits for saves, or it would enlarge every other tunnel's future.
                     Some(gate) => {
                         tunnel::run(client, Box::new(HeldStream::new(backend, *gate)), is_websocket).await
                     }

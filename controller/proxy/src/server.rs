@@ -89,7 +89,7 @@ impl Server {
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener));
         if let Some(certificates) = proxy.certificates.clone() {
-            // Serve the challenge ports on a worker, so that a flood of queries cannot delay the session.
+            // Serve ACME challenges on a worker thread, so that a flood cannot delay the controller session.
             let ports = ChallengePorts::new(&config, proxy.clone(), certificates);
             tasks.spawn_on(ports.run(), proxy.workers.next());
         }

@@ -38,7 +38,7 @@ use tracing::{info, warn};
 
 /// Time between two pings, and between two checks for keep-alives that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the proxy reports the token holders in use to the controller.
+/// How often the proxy tells the controller whose tokens are in use, to learn of revocations.
 const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ const INTERFACES_INTERVAL: Duration = Duration::from_secs(2);
 const UNDELIVERED_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of diagnostic reports and port tests that are in progress or queued for the writer.
 const DIAGNOSTICS_MAX: usize = 8;
-/// The proxy disconnects after this many consecutive failed readiness checks.
+/// The proxy disconnects from a controller that fails this many consecutive readiness checks.
 const NOT_READY_MAX: u32 = 2;
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
 /// A session that lasts this long resets the reconnection backoff.
@@ -145,7 +145,7 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
-        // Skip a leaderless controller: it resolves no routes, and a session disables stale routes.
+        // Skip a leaderless controller: it resolves no routes, yet connecting disables stale cached ones.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
@@ -158,7 +158,7 @@ impl Session {
         };
         let certificates_cursor = match occasion {
             Occasion::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // Request a full listing, since the old session may still change the certificates.
+            // Request all certificates anew, since the old session may still change them.
             Occasion::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {
@@ -227,7 +227,7 @@ impl Session {
                 _ = reports.tick(), if unreported.is_empty() => {
                     unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
                 }
-                // Send one chunk per iteration, so that route lookups do not wait for a long report.
+                // Report the tokens in use one chunk at a time, so that route lookups do not wait long.
                 () = ready(()), if !unreported.is_empty() => {
                     let holders = unreported.split_off(unreported.len().saturating_sub(HOLDERS_MAX));
                     frames.extend(frame(&MessageFromProxy::InUse(holders)));
@@ -281,7 +281,7 @@ impl Session {
                     self.proxy.routes().remove_backend(&backend);
                 }
                 Ok(MessageToProxy::BackendEnding { backend }) => self.proxy.routes().drain_backend(&backend),
-                // Keep the previous reason if a newer controller sends an unknown one.
+                // Keep the previous reason why a lookup waits if a newer controller sends an unknown one.
                 Ok(MessageToProxy::KeyWaits { reason: NoRoute::Other, .. }) => {}
                 Ok(MessageToProxy::KeyWaits { token, reason }) => {
                     self.proxy.routes().set_reason(&token, Own::from(Some(reason)));
@@ -332,7 +332,7 @@ impl Session {
         }
     }
 
-    /// Acknowledges each update of the certificates, and reports changes after the first.
+    /// Reports the certificates' state after each update from the controller, and then on every change.
     async fn report_certificates(&self, diagnostics: &mpsc::Sender<MessageFromProxy>, updated: &Notify) -> ! {
         let Some(certificates) = &self.proxy.certificates else { pending().await };
         updated.notified().await;
@@ -343,7 +343,7 @@ impl Session {
         }
     }
 
-    /// Returns once the controller stops being ready. The checks also keep the member list fresh.
+    /// Returns once the controller stops being ready. Polling it also refreshes the list of controllers.
     async fn watch(&self, url: &str) -> End {
         let mut checks = interval(READY_CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);

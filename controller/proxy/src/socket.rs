@@ -115,7 +115,7 @@ impl Socket {
         silence >= self.silence_max && info.tcpi_retransmits.max(info.tcpi_probes) >= UNANSWERED_MIN
     }
 
-    /// Turns a pending `polled` into a timeout error if the peer is dead.
+    /// Turns a pending read or write into a timeout error if the peer is dead.
     fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         while polled.is_pending() && self.next_check.as_mut().poll(cx).is_ready() {
             if self.is_peer_dead() {

@@ -14,7 +14,7 @@ const KEEP_FOR: Duration = Duration::from_secs(5 * 60);
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// A request that its client abandons counts as a failure only after this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-/// Maximum length of a failure's target: a verb, a host name and a token.
+/// Maximum length of what a failure is recorded for. The longest is a route lookup: verb, host and token.
 const TARGET_BYTES_MAX: usize = TOKEN_BYTES_MAX + 300;
 
 struct Streak {
@@ -34,14 +34,14 @@ fn name_of(target: &str) -> &str {
     Question::parse(target).map_or(target, |question| question.host)
 }
 
-/// Returns whether `own` is a cluster fault: a 5xx that is not deliberate and that needs a valid token.
+/// Returns whether `own` is a cluster fault: a 5xx that is not deliberate, and that only a valid token gets.
 fn is_failure(own: Own) -> bool {
     own.status() >= StatusCode::INTERNAL_SERVER_ERROR
         && !matches!(own, Own::Asleep | Own::Suspended | Own::Busy | Own::NoController)
 }
 
 impl Undelivered {
-    /// Starts tracking a step. It is recorded as `if_abandoned` if the client gives up before it ends.
+    /// Tracks one step of delivering a request. If the client gives up first, `if_abandoned` is recorded.
     pub(crate) fn begin<'a>(
         &'a self,
         step: DeliveryStep,
@@ -70,7 +70,7 @@ impl Undelivered {
     }
 
     fn add(&self, step: DeliveryStep, name: &str, target: &str, cause: Own, began: Instant, now: Instant) {
-        // Skip unusual targets, so that a client's token cannot make a report too large for the socket.
+        // Skip long or odd targets, so that a client's token cannot make the health report too large to send.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
             return;

@@ -1,7 +1,6 @@
 //! One single-threaded runtime for each core. A client's connection stays on one runtime.
 //!
-//! A request passes between the client's and the backend's connection tasks. Running both on one thread takes
-//! less CPU than work stealing.
+//! A request passes between two connection tasks. One thread for both takes less CPU than work stealing.
 
 use std::io;
 use std::num::NonZero;

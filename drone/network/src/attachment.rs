@@ -10,7 +10,7 @@ pub struct Attachment {
     pub inner_port: u16,
     pub ipv4: Ipv4Addr,
     pub ipv6: Option<Ipv6Addr>,
-    /// The index of the backend's link in the router, which the kernel does not reuse.
+    /// The index of the backend's link in the router namespace. The kernel does not reuse indices.
     pub(crate) link: u32,
     /// The link's group, which selects its outbound rules.
     pub(crate) group: u32,

@@ -17,14 +17,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// How many namespaces are prepared ahead. In a larger burst, each start creates its own.
+/// How many network namespaces are prepared ahead. Once they run out, each backend start creates its own.
 const SPARES: usize = 8;
 /// How long a link outlives its backend, so that the kernel can deliver the backend's last bytes.
 const LINGER: Duration = Duration::from_secs(3);
-/// Once this many egress lists are loaded, a new list replaces an unused one.
+/// Once this many egress allowlists are loaded into nftables, a new list replaces an unused one.
 const EGRESS_LISTS_CACHED: usize = 256;
 
-/// A link in the router, and the address behind it.
+/// A backend's link in the router namespace, and the backend's address.
 #[derive(Debug, Clone, Copy)]
 pub struct BackendLink {
     ip: Ipv4Addr,
@@ -34,7 +34,7 @@ pub struct BackendLink {
 #[derive(Debug, Default)]
 struct Attached {
     by_port: BTreeMap<u16, Attachment>,
-    /// The egress lists that this process has loaded, by link group.
+    /// The egress allowlists that this process has loaded into nftables, keyed by link group.
     egress_lists: BTreeMap<u32, Vec<Destination>>,
 }
 
@@ -165,7 +165,6 @@ impl Backends {
         Ok(group)
     }
 
-    /// Queues the attachment for [`Self::detach_released`].
     pub fn release(&self, attachment: Attachment) {
         self.released.lock().push(attachment);
     }
@@ -193,7 +192,7 @@ impl Backends {
         self.retired.lock().insert(ip, Instant::now());
     }
 
-    /// Frees retired addresses, after deleting their links and their stale conntrack entries.
+    /// Frees ended backends' addresses, after deleting their links and their stale conntrack entries.
     pub fn remove_retired(&self) -> io::Result<()> {
         let due: BTreeSet<Ipv4Addr> = self
             .retired

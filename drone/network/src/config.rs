@@ -18,7 +18,7 @@ pub struct NetworkConfig {
     pub ip: IpAddr,
     /// Networks that reach backends' ports without a proxy.
     pub allow_inbound: Vec<IpNet>,
-    /// The backends' subnet; `None` chooses a free one. An adopted router keeps its subnet.
+    /// The backends' subnet; `None` chooses a free one. A network adopted after a restart keeps its subnet.
     pub subnet: Option<Ipv4Net>,
     pub backends: BackendKind,
     pub run: RunCommand,
@@ -43,9 +43,9 @@ pub struct ClusterAddresses {
 /// The destinations that a backend may connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outbound {
-    /// No outbound connections, not even DNS.
+    /// The backend may open no connections, not even for DNS.
     Nothing,
-    /// DNS, the internet, the proxies, and these further destinations.
+    /// The backend may reach DNS, the internet, the proxies, and these further destinations.
     Internet(Vec<Destination>),
 }
 

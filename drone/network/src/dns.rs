@@ -61,13 +61,13 @@ impl Resolvers {
             .collect()
     }
 
-    /// Returns the addresses that a new backend queries.
+    /// Returns the name server addresses for a new backend's `resolv.conf`.
     pub fn nameservers(&self, layout: &Layout) -> Vec<IpAddr> {
         let pairs = self.usable(layout).into_iter().zip(layout.nameservers());
         pairs.map(|(server, nameserver)| in_family_of(server, nameserver)).collect()
     }
 
-    /// Pairs each address that an older or a new backend may query with a resolver of its family.
+    /// Pairs each name server address that any backend may have been given with a resolver of its IP family.
     pub fn translations(&self, layout: &Layout) -> Vec<(IpAddr, IpAddr)> {
         let servers = self.usable(layout);
         let mut translations = Vec::new();

@@ -1,7 +1,7 @@
 //! Tests whether the machine's firewalls let a backend's connection to the internet through.
 //!
-//! A scratch namespace, linked like a router, connects to an address that is reserved for documentation. A
-//! temporary table counts and drops the packets after the forward hook, so none leaves the machine.
+//! A scratch namespace, linked to the machine like the router namespace, connects to an address reserved for
+//! documentation. A temporary table counts and drops the packets after the forward hook, so none gets out.
 
 use crate::config::RunCommand;
 use crate::forwarding;
@@ -46,7 +46,7 @@ pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> i
 fn passes(run: RunCommand, name: &str, source: Ipv4Addr) -> io::Result<bool> {
     let links = Links::open()?;
     let probed = probe(run, &links, name, source);
-    // Clean up. If this fails, a drone deletes the table once its link is gone.
+    // If this cleanup fails, a drone deletes the probe's nftables table once the probe's link is gone.
     let removed = links.delete(name).and_then(|()| nftables::apply(run, &delete(name)));
     probed.and_then(|has_passed| removed.map(|()| has_passed))
 }
@@ -57,7 +57,7 @@ fn probe(run: RunCommand, links: &Links, name: &str, source: Ipv4Addr) -> io::Re
     links.add_veth(outer, VethEnd { name: INNER_LINK, mac: mac_of(source) }, &inside, MTU)?;
     let link = links.set_up(name)?;
     links.add_neighbour(link, source.into(), mac_of(source))?;
-    // Use the `local` table, where a drone routes its whole subnet and the reverse path filter stops.
+    // Route `source` in the `local` table, or the reverse path filter finds a drone's subnet route there.
     links.add_route(libc::RT_TABLE_LOCAL, link, IpAddr::from(source).into(), None)?;
     links.find(name)?.iter().try_for_each(forwarding::enable_ipv4)?;
     let chain = format!("type filter hook postrouting priority filter; ip saddr {source} counter drop;");

@@ -1,9 +1,8 @@
 //! Lets backends' traffic through the machine's other firewalls, such as Docker's and ufw's.
 //!
 //! A packet must pass every base chain, so an accept in our table does not override another table's drop.
-//! Each default-deny chain therefore gets an accept rule for the drones' links, whose traffic is already
-//! filtered. Other chains are left alone, so an operator can restrict backends further. All drones of a
-//! machine share these rules.
+//! Each default-deny chain therefore gets a rule, shared by all drones, that accepts their links' already
+//! filtered traffic. Other chains are left alone, so an operator can restrict backends further.
 
 use crate::config::RunCommand;
 use crate::kernel::{nftables, programs};
@@ -21,7 +20,7 @@ const ACCEPTS: [(&str, &str, &str); 4] = [
 /// How many unconditional jumps are followed in search of a final drop.
 const JUMPS_MAX: u32 = 3;
 
-/// Whether the accept rules should exist.
+/// Whether the rules that accept backends' traffic should exist in the machine's other firewalls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accepts {
     Present,

@@ -1,8 +1,8 @@
 //! Enables IP forwarding on the machine, and detects whether another program wants it too.
 //!
-//! The kernel treats any value but 0 as "on". Drones write 2, and drop other forwarded traffic wherever they
-//! find that value. An operator or Docker writes 1, which lifts the restriction. So no file has to record the
-//! machine's earlier state.
+//! The kernel treats any sysctl value but 0 as "on". Drones write 2, and drop other forwarded traffic
+//! wherever they find it. An operator or Docker writes 1, which lifts that restriction. So no state file is
+//! needed.
 
 use crate::kernel::links::Link;
 use crate::kernel::sysctl;
@@ -10,8 +10,7 @@ use std::io;
 
 const OFF: &str = "0";
 const FOR_DRONES: &str = "2";
-/// IPv6 has one switch for all links. A link's own setting only says whether it behaves as a host or a
-/// router.
+/// The IPv6 forwarding switch for all links. A link's own setting only selects host or router behaviour.
 const IPV6: &str = "ipv6/conf/all/forwarding";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

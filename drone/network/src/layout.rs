@@ -1,8 +1,8 @@
 //! The names and addresses of one drone's network.
 //!
-//! The lower half of the subnet has the machine's address and the name servers. The upper half has the
-//! router's and the backends', and is all that a container engine knows, so containers reach the lower half
-//! through the router. Each IPv4 address has an IPv6 address that ends with it.
+//! The lower half of the subnet has the machine's address and the name servers. The upper half is for the
+//! router namespace and the backends. A container engine is told only that half, so containers reach the
+//! lower half through the router. Each IPv4 address has an IPv6 address that ends with it.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,7 +57,7 @@ fn ipv6_subnet_of(subnet: Ipv4Net) -> Ipv6Net {
     Ipv6Net::new_assert(ipv6_of(subnet.network()), 96 + subnet.prefix_len())
 }
 
-/// Returns the counterpart of `ip` in the family of `other`.
+/// Returns `ip` if `other` is IPv4, and otherwise the IPv6 address that corresponds to `ip`.
 pub fn in_family_of(other: IpAddr, ip: Ipv4Addr) -> IpAddr {
     if other.is_ipv4() { ip.into() } else { ipv6_of(ip).into() }
 }
@@ -114,7 +114,7 @@ impl Layout {
         [53, 54, 55].map(|offset| self.address(offset))
     }
 
-    /// Returns the source addresses for firewall probes: one for the drone, and one for a concurrent check.
+    /// Returns the source addresses for firewall probes: the running drone's, and `check_firewall`'s.
     pub fn probe_sources(&self) -> [Ipv4Addr; 2] {
         [100, 101].map(|offset| self.address(offset))
     }

@@ -9,9 +9,9 @@
 //! The filter runs in its own namespace, the *router*, so changes to the machine's firewall cannot affect it.
 //! The machine only does NAT, so losing its rules cannot break a backend's isolation.
 //!
-//! Only descriptors and processes keep the namespaces alive. Each guard holds the router, so traffic
-//! continues without the drone, and the kernel removes all links when the last holder exits. Nothing is
-//! stored on disk: the next drone reads the state from the router.
+//! Only descriptors and processes keep the namespaces alive. Each backend's guard process holds the router
+//! open, so traffic continues without the drone, and the kernel removes all links when the last holder exits.
+//! Nothing is stored on disk: the next drone reads the state from the router.
 //!
 //! Start with `rules/`, which has both rulesets, and continue with `network.rs`.
 

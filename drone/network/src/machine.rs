@@ -41,16 +41,16 @@ struct TableState {
     ports: BTreeMap<u16, SocketAddr>,
     /// The table as last loaded; `None` while the kernel's table may differ from `facts` and `ports`.
     loaded: Option<LoadedTable>,
-    /// Counts the loads, to recognise a listing that is older than the table.
+    /// Counts the loads of the nftables table, to recognise an `nft` listing from before the last load.
     loads: u64,
-    /// The expected ruleset generation. If the kernel's matches, only our ports changed since the last check.
+    /// The expected nftables generation. If the kernel's matches, no other program has changed the ruleset.
     generation: Option<u32>,
 }
 
 #[derive(Debug)]
 struct LoadedTable {
     rule_count: usize,
-    /// The table's handle, once it has been listed. A new handle reveals a restored ruleset with stale ports.
+    /// The table's nftables handle, once listed. A new one reveals a restored ruleset with stale ports.
     handle: Option<u64>,
 }
 
@@ -116,7 +116,7 @@ impl Machine {
         nftables::apply(self.run, &script)?;
         let rule_count = listing::parse(&script).iter().map(ListedTable::rule_count).sum();
         state.loaded = Some(LoadedTable { rule_count, handle: None });
-        // Delete flows that began without the table, which would stay untranslated for as long as they retry.
+        // Delete connections tracked while the NAT table was missing, or their retries would get no NAT.
         self.conntrack.delete(|flow| {
             !flow.is_translated && !flow.has_reply && self.layout.backend_of(flow.client).is_some()
         })
@@ -134,7 +134,7 @@ impl Machine {
             }
         }
         blackholes::replace(&wanted_blackholes(&facts, &links, addresses))?;
-        // Enable forwarding only after the restrictions are in place.
+        // Enable forwarding only after the rules that drop other programs' forwarded traffic are in place.
         if facts.restricts_ipv6 {
             forwarding::enable_ipv6(&links)?;
         }
@@ -217,7 +217,8 @@ impl Machine {
         delete_orphaned_tables(self.run, &self.links, &tables)
     }
 
-    /// Probes whether the `refusing` tables block backends, if they changed. A probe alters the ruleset.
+    /// Probes whether the tables that refuse our accept rules block backends, unless they are unchanged since
+    /// the last probe. A probe itself alters the ruleset.
     fn test_firewall(&self, refusing: &[&ListedTable]) {
         let rules = format!("{refusing:?}");
         if self.tested_firewall.lock().0 == rules {
@@ -252,8 +253,8 @@ impl Machine {
     }
 }
 
-/// Returns routing rules that duplicate the table's forwarding restriction. Both are needed, since a flush
-/// removes the table and systemd-networkd removes foreign routing rules.
+/// Returns routing rules that, like our nftables table, drop forwarded traffic that is not the backends'.
+/// Both are needed, since a flush removes the table and systemd-networkd removes foreign routing rules.
 fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
     let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6: BTreeSet<u32> =
@@ -274,7 +275,7 @@ fn leads_to_others(link: &Link) -> bool {
     link.index != LOOPBACK && !link.name.starts_with(NAME_PREFIX)
 }
 
-/// Deletes the tables of drones whose router is gone. A drone creates its link before its table.
+/// Deletes the tables of drones whose `hfnet-` link is gone. A starting drone creates that link first.
 fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]) -> io::Result<()> {
     for table in tables.iter().filter(|table| table.family == "inet") {
         let id = table.name.strip_prefix(NAME_PREFIX).and_then(|id| u32::from_str_radix(id, 16).ok());
@@ -288,7 +289,7 @@ fn delete_orphaned_tables(run: RunCommand, links: &Links, tables: &[ListedTable]
 /// Removes any network state that the drone `id` left on the machine. It must have no isolated backend.
 pub fn remove_leftovers(id: u32, run: RunCommand) -> io::Result<()> {
     let has_table = NftTable::open(&machine_name(id)).is_ok_and(|table| table.exists());
-    // Check the routing rules too, since only they survive a ruleset flush.
+    // Check the blackhole routing rules too, since only they survive an nftables flush.
     if has_table || blackholes::list().is_ok_and(|rules| !rules.is_empty()) {
         remove(id, run)
     } else {

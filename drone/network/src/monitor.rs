@@ -14,9 +14,9 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct KnownAddresses {
     own: BTreeSet<IpAddr>,
-    /// The cluster's addresses. Until a controller sends them, the router keeps the previous drone's.
+    /// The cluster's addresses. Until a controller sends them, the previous drone's stay in the rules.
     cluster: Option<ClusterAddresses>,
-    /// Whether these addresses have been loaded into the router.
+    /// Whether these addresses have been loaded into the router namespace's nftables sets.
     are_applied: bool,
 }
 

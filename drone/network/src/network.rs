@@ -61,7 +61,7 @@ pub struct Network {
 }
 
 impl Network {
-    /// Sets up the network. `earlier` is the previous drone's router to adopt, if a guard still holds it.
+    /// Sets up the network. `earlier` is the previous drone's router namespace, if a guard process holds it.
     pub fn open(config: NetworkConfig, earlier: Option<OwnedFd>) -> io::Result<Self> {
         let _lock = namespace::lock()?;
         let kept_subnet = earlier.as_ref().map(router::subnet_of).transpose()?;
@@ -92,13 +92,12 @@ impl Network {
         Ok(Self { layout, run: config.run, router, backends, monitor, machine, turnover, maintenance })
     }
 
-    /// Returns the router's namespace, which each guard must hold.
+    /// Returns the router namespace, which each backend's guard process holds open to outlast the drone.
     pub fn router(&self) -> BorrowedFd<'_> {
         self.router.namespace.as_fd()
     }
 
-    /// Returns a namespace that no backend has used, in which connections to `address` arrive at
-    /// `inner_port`.
+    /// Returns a fresh network namespace in which connections to `address` arrive at `inner_port`.
     pub fn attach(
         &self,
         address: SocketAddr,
@@ -107,7 +106,7 @@ impl Network {
     ) -> io::Result<(Attachment, OwnedFd)> {
         let (link, namespace) = self.backends.take_namespace()?;
         let attachment = self.backends.attach(link, address, inner_port, outbound)?;
-        // Refill the spares only when few are left, since refilling competes with the backend's start.
+        // Refill the spare namespaces only when few are left, since that competes with the backend's start.
         if self.backends.is_short_of_spares() {
             self.turnover.wake();
         }

@@ -29,7 +29,7 @@ const CONNECTIONS_MIN: u32 = 1024;
 const ROUTER_SETTINGS: [(&str, &str); 5] = [
     ("ipv4/ip_forward", "1"),
     ("ipv6/conf/all/forwarding", "1"),
-    // Give each backend its own TCP connection table, which idle detection lists 20 times faster.
+    // Give each backend its own TCP connection table, so that checking it for idleness is 20 times faster.
     ("ipv4/tcp_child_ehash_entries", "4096"),
     // Relax conntrack's checks, since both ends validate sequence numbers themselves.
     ("netfilter/nf_conntrack_tcp_be_liberal", "1"),
@@ -118,8 +118,8 @@ impl Router {
         let outside = self.layout.machine();
         let gateway = self.layout.gateway();
         let link = self.configure(machine, &name, Some(outside), gateway, Routed::Subnet)?;
-        // Also route the subnet in `local`, the only table that precedes all routing rules, ours and a VPN's.
-        // The route in `main` shows other programs that the subnet is in use.
+        // Also route the subnet in the `local` table, the only one that precedes all routing rules, even a
+        // VPN's. The route in `main` shows other programs that the subnet is in use.
         for subnet in self.layout.subnets() {
             let gateway = in_family_of(subnet.addr(), gateway);
             machine.add_route(libc::RT_TABLE_LOCAL, link, gateway.into(), None)?;

@@ -1,7 +1,7 @@
 //! Sends a request to its backend, over a pooled or a new connection.
 //!
 //! A request with a body gets its own connection, which the backend is asked to close. This prevents request
-//! smuggling: many simple servers would parse an unread body as the next request, with forged verified
+//! smuggling: many servers would parse an unread body as the next request, with forged `x-verified-…`
 //! headers.
 
 use crate::backend::{Backend, Connection};
@@ -31,12 +31,12 @@ use tokio_util::task::AbortOnDropHandle;
 /// Maximum size of a response head, and of the body bytes that are read ahead of the client.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
-/// How often a request may be sent.
+/// Whether a request may be sent to a backend more than once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// A read-only request is resent if the backend closes the pooled connection at that moment.
+    /// A read-only request is resent if the backend closes the pooled connection just as it is sent.
     Repeatable,
-    /// The request is sent at most once, and never to an ending backend. An unsent request is returned.
+    /// The request is sent at most once, and never to a backend about to end. If unsent, it is returned.
     Once { connect_within: Duration },
 }
 
@@ -126,10 +126,10 @@ pub(crate) async fn forward(
     let mut builder = http1::Builder::new();
     let (sender, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
     let mut connection = Connection { sender, worker: thread::current().id() };
-    // Abort the connection task if the request is dropped, or it would first wait to send the rest.
+    // Abort the connection task if the request is dropped, or it would wait to send the rest of the body.
     let driver = driver.with_upgrades();
     let driver = AbortOnDropHandle::new(match has_body.then(closing::holder).flatten() {
-        // Cancel the connection on revocation, since an upload can outlast its response.
+        // Cancel the connection if the token is revoked, since an upload can outlast its response.
         Some(holder) => {
             tokio::spawn(async move { holder.closed.run_until_cancelled(driver).await.unwrap_or(Ok(())) })
         }

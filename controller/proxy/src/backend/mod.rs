@@ -15,9 +15,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two keep-alives for a backend in use. Plane's proxies have the same.
+/// Time between two reports to the controller that a backend is in use. It is the same in Plane's proxy.
 const KEEP_ALIVE_MS: u64 = 7_000;
-/// The idle timeout is short because drones count a backend with an open connection as in use.
+/// Idle timeout of pooled connections. It is short, since drones count a backend with an open one as in use.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum idle time of a connection reused for a request that can't be retried, as the backend may close it.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub(crate) struct Backend {
     was_used: AtomicBool,
     /// When the last keep-alive was sent, or [`NEVER`].
     kept_alive_ms: AtomicU64,
-    /// The bytes of this backend's responses that are buffered while waiting for a save.
+    /// The bytes of this backend's responses that are buffered until its files are saved.
     pub(crate) held_bytes: AtomicUsize,
     /// Cancelled when a controller reports that the backend has terminated.
     pub(crate) ended: CancellationToken,
@@ -103,7 +103,7 @@ impl Backend {
         is_used
     }
 
-    /// Makes the next keep-alive due at once. A controller responds to it if the backend has ended.
+    /// Makes the next keep-alive message due at once. A controller replies to it if the backend has ended.
     pub(crate) fn forget_keep_alive(&self) {
         self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
     }
@@ -113,7 +113,7 @@ impl Backend {
         self.ending.lock().clone()
     }
 
-    /// Clears the ending state, because a controller has routed a key URL to this backend again.
+    /// Unmarks the backend as about to end, because a controller has routed a key URL to it again.
     pub(crate) fn set_serving(&self) {
         let mut ending = self.ending.lock();
         if ending.is_cancelled() {
@@ -126,7 +126,7 @@ impl Backend {
         self.set_ending();
     }
 
-    /// Marks the backend as ending, and closes its idle connections, which its drone would count as active.
+    /// Marks the backend as about to end. Closes its idle connections, which its drone would count as use.
     pub(crate) fn set_ending(&self) {
         self.ending().cancel();
         self.idle.lock().clear();

@@ -100,7 +100,7 @@ impl Certificates {
             let until = Instant::now() + hold;
             self.wait(until.min(self.started + FILE_DELAY), |table| unexpired(table, None).is_some()).await;
             let is_known = self.wait(until, |table| unexpired(table, file.as_ref()).is_some()).await;
-            // Fail only if the file does not cover this host. If it does, the client can at least get a 503.
+            // Fail only if `--tls-cert` does not cover this host. If it does, the client can get a 503.
             if !is_known && file.as_ref().is_some_and(|file| !file.covers(host)) {
                 return Err(io::Error::other("no controller has sent the certificates yet"));
             }

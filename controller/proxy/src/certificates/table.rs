@@ -12,7 +12,7 @@ struct OfName {
     issued: Option<Arc<Bundle>>,
 }
 
-/// An update whose keys have been parsed, which takes too long to do under the table's lock.
+/// A certificate update with its private keys already parsed, which is too slow to do under the table's lock.
 pub(super) struct ParsedUpdate {
     restarts: bool,
     names: Vec<(String, Result<OfName, String>)>,
@@ -34,7 +34,7 @@ fn parse(named: &NamedCertificates) -> Result<OfName, String> {
     })
 }
 
-/// Returns whether the `--tls-cert` certificate may be publicly trusted. If not, it is only the fallback.
+/// Returns whether the `--tls-cert` certificate may be publicly trusted, and so outranks issued certificates.
 pub(super) fn is_replaced(file: &Bundle) -> bool {
     !file.is_from_own_ca() && !file.is_self_signed
 }
@@ -42,12 +42,12 @@ pub(super) fn is_replaced(file: &Bundle) -> bool {
 #[derive(Default)]
 pub(super) struct CertificateTable {
     names: HashMap<String, OfName>,
-    /// The names seen so far in an ongoing full listing. Other names are served until it is complete.
+    /// The names received so far while a controller lists all certificates. The rest are dropped at the end.
     listed: Option<HashSet<String>>,
     /// For each name whose latest certificate is unusable, the reason. Its previous certificate stays in use.
     pub(super) unusable: BTreeMap<String, String>,
     pub(super) cursor: Option<String>,
-    /// Whether a full listing has ever been received.
+    /// Whether a controller has ever sent the full list of certificates.
     pub(super) is_loaded: bool,
 }
 

@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::{NS, SOA, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use holdfast_api::certificates_socket::ChallengeZone;
 
-/// The TTL of all records. It is minimal, so that resolvers cache no result from before an order.
+/// The TTL of all records. It is minimal, so that resolvers cache no answer from before a certificate order.
 const TTL_S: u32 = 1;
 /// The SOA's timers for secondary servers, of which there are none.
 const SECONDARY_TIMER_S: i32 = 3_600;
@@ -68,7 +68,7 @@ fn fill(
     let Some((apex, zone)) = apexes.find(|(apex, _)| apex.zone_of(&query.name)) else {
         return Some(ResponseCode::Refused);
     };
-    // Prefer a name server in the zone's own domain, since an earlier domain may not resolve any more.
+    // Prefer a name server in the zone's own domain, since the cluster's former domains may not resolve.
     let is_in_domain = |host: &&String| host.split_once('.').is_some_and(|(_, it)| it == zone.domain);
     let server = hosts.iter().find(is_in_domain).or(hosts.first())?;
     let server = name(format!("{server}."))?;

@@ -64,7 +64,7 @@ impl ChallengePorts {
             let is_on = acme.borrow_and_update().is_some();
             if is_on {
                 let found = spawn_blocking(interfaces::addresses).await.unwrap_or_default();
-                // Keep the previous addresses if the list is empty, which means that the read failed.
+                // Keep the previous addresses if none were found, which means that listing them failed.
                 if !found.is_empty() {
                     addresses = found;
                 }

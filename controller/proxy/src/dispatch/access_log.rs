@@ -42,7 +42,7 @@ pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) id: HeaderValue,
-    /// Whether the request is to a key's host.
+    /// Whether the request is to a key's own host name, rather than to a `/TOKEN/` URL.
     pub(crate) for_key: bool,
     metrics: Arc<Metrics>,
     begun: Instant,
@@ -73,7 +73,6 @@ impl Record {
         }
     }
 
-    /// Records the response's status and latency.
     pub(crate) fn answered(&mut self, status: StatusCode) {
         self.status = Some(status);
         self.metrics.answered(status, self.begun.elapsed());

@@ -1,4 +1,4 @@
-//! Dispatches requests to a key's origin or host name by [`key_url`], and others by the token in the path.
+//! Dispatches each request: to [`key_url`] if its host belongs to a key, or else by the token in its path.
 
 mod access_log;
 mod early_hints;
@@ -32,7 +32,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl Proxy {
-    /// Answers one request of a client. `counted` is dropped at the end of the response.
+    /// Answers one request of a client. The guard `counted` is dropped at the end of the response.
     pub(crate) async fn answer<C>(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -80,9 +80,8 @@ impl Proxy {
             self.undelivered.responded(&record.key_id, backend, answered.as_ref().err().copied());
         }
         let mut response = answered.unwrap_or_else(|own| {
-            // Send a refused form an HTML page, since for plain text the browser would fetch the favicon and
-            // start the key. The exception is 503, whose page reloads itself and would silently drop the
-            // form.
+            // Refuse a form submission in HTML, since after plain text the browser fetches the favicon, which
+            // starts the key's backend. Exempt 503, whose page reloads itself and would lose the form.
             let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
             own.response(is_page, for_key).map(Content::own)
         });

@@ -1,4 +1,4 @@
-//! The steps around forwarding that all routes share: upgrades, early hints and the wait for a save.
+//! The steps around forwarding that all routes share: upgrades, early hints and waiting for file saves.
 
 use crate::backend::Connection;
 use crate::closing;
@@ -52,7 +52,7 @@ impl Relay {
         (request, Self { method, client, hints })
     }
 
-    /// Builds the client's response, waiting for a save if needed. `token` is the one in the path, if any.
+    /// Builds the client's response, after a save of the backend's files if needed. `token` is the path's.
     pub(crate) async fn finish(
         self,
         proxy: &Arc<Proxy>,
@@ -93,7 +93,7 @@ impl Relay {
             let gate = if waits { new_gate(proxy, route) } else { None };
             let pace = if route.saves_always { Pace::Prompt } else { Pace::Batched };
             Response::new(match gate {
-                // Box the wait, or it would enlarge the future of every other request.
+                // Box this future, or it would enlarge the future of every other request.
                 Some(gate) => Content::Held(Box::new(
                     unless_closed(Box::pin(HeldBody::hold_head(body, *gate, pace))).await?,
                 )),
@@ -106,13 +106,13 @@ impl Relay {
     }
 }
 
-/// Returns a gate that holds responses until a save, or `None` if the route needs none.
+/// Returns a buffer that holds a response until the backend's files are saved, if the route requires that.
 fn new_gate<T>(proxy: &Proxy, route: &Route) -> Option<Box<Gate<T>>> {
     let writer = route.writer.clone()?;
     Some(Box::new(Gate::new(proxy.saves.clone(), writer, route.backend.clone())))
 }
 
-/// Awaits a `held` response head, but fails if the request's token is revoked.
+/// Awaits a response head that is `held` for a file save, but fails if the request's token is revoked.
 async fn unless_closed<T>(held: impl Future<Output = Result<T, Own>>) -> Result<T, Own> {
     tokio::select! {
         held = held => held,

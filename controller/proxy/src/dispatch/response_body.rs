@@ -27,7 +27,6 @@ pub(crate) enum Content {
 }
 
 impl Content {
-    /// Creates a body that the proxy generated itself.
     pub(crate) fn own(text: impl Into<Bytes>) -> Self {
         Self::Own(Some(text.into()).filter(|text| !text.is_empty()))
     }
@@ -105,7 +104,7 @@ impl<C> ResponseBody<C> {
         Self { content, record, _counted: counted }
     }
 
-    /// Returns whether the body waits for saves and has an unknown length.
+    /// Returns whether the body has an unknown length, and waits for saves of the backend's files.
     pub(crate) fn is_held_stream(&self) -> bool {
         matches!(&self.content, Content::Held(body) if body.size_hint().exact().is_none())
     }

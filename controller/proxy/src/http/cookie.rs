@@ -8,17 +8,17 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 pub(crate) const TOKEN: &str = "__Host-holdfast";
 /// The cookie with a hash of the last user, whose tabs can outlive the token.
 pub(crate) const USER: &str = "__Host-holdfast-user";
-/// A cookie that the script of the proxy's page sets for a few seconds.
+/// A short-lived cookie that the login page's script sets. It stands in for that page's `Referer`.
 pub(crate) const PAGE: &str = "__Host-holdfast-page";
 /// The longest cookie lifetime that browsers honour.
 pub(crate) const AGE_S_MAX: u64 = 400 * 24 * 60 * 60;
 
-/// Where a browser keeps a cookie. No request gets both kinds, so they can share a name.
+/// Where a browser keeps a cookie. No request carries cookies from both jars, so they can share a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Jar {
-    /// For tabs and same-site frames.
+    /// Holds the cookies of tabs and of same-site frames.
     Lax,
-    /// For frames under one other site, even where third-party cookies are blocked.
+    /// Holds the cookies of frames embedded in one other site, even where third-party cookies are blocked.
     Partitioned,
 }
 

@@ -11,8 +11,8 @@ use holdfast_api::key_url::is_label;
 use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use std::collections::HashSet;
 
-/// Prefixes the stored value of a cookie that scripts may read. It can't be in the name, because applications
-/// delete a cookie without repeating its `HttpOnly`.
+/// Marks the stored value of a cookie that scripts may read. The mark can't be in the cookie's name, because
+/// applications delete a cookie without repeating its `HttpOnly`.
 const FOR_SCRIPTS: &str = "script~";
 /// The longest `Path` attribute that browsers honour.
 const PATH_BYTES_MAX: usize = 1024;
@@ -150,7 +150,6 @@ fn rewrite(
     }
 }
 
-/// Splits `NAME~KEY_ID`.
 fn split_owner(name: &str) -> Option<(&str, &str)> {
     name.rsplit_once('~').filter(|(_, key_id)| is_label(key_id))
 }

@@ -13,9 +13,9 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use std::net::SocketAddr;
 
-/// The minimum length of an issued token, which holds a nonce, a tag and a secret.
+/// The minimum length of a token issued by one connect request. It holds a nonce, a tag and a secret.
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
-/// The minimum length of a static token, which holds a secret.
+/// The minimum length of a static token, which all users of a backend share. It holds a secret.
 pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;
 /// Limits the growth of a response's headers. Tokens are long, and a backend can send thousands of links.
 const GROWTH_BYTES_MAX: usize = 64 * 1024;
@@ -57,7 +57,7 @@ pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
         .then(|| HeaderValue::from_bytes(format!("/{token}{target}").as_bytes()).ok())?
 }
 
-/// Removes a `Referer` that would give this token's backend another token, or that of a key URL.
+/// Removes a `Referer` that would show the backend a path token other than `token`, or a key URL's token.
 pub(crate) fn hide_other_tokens(headers: &mut HeaderMap, token: &str) {
     let is_of_other = |referer: &HeaderValue| {
         let segment = referer.to_str().ok().and_then(split_authority).map(|(_, path)| first_segment(path));
@@ -69,7 +69,7 @@ pub(crate) fn hide_other_tokens(headers: &mut HeaderMap, token: &str) {
     }
 }
 
-/// Adds the prefix to the URLs in the headers of one response.
+/// Adds the `/TOKEN` prefix to the URLs in the headers of one response.
 pub(crate) struct Prefix<'a> {
     token: &'a str,
     /// The host that the client has asked for.
@@ -154,11 +154,11 @@ impl<'a> Prefix<'a> {
             "strict-origin" => "strict-origin-when-cross-origin",
             other => other,
         });
-        // Leave the policy alone for a static token, since that backend knows its prefix.
+        // Leave the policy alone for a static token, whose backend knows the `/TOKEN` prefix of its URLs.
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// Prefixes a cookie's `Path`. `Path=/` must outlive the token, and is left to `cookie_scope`.
+    /// Adds `/TOKEN` to a cookie's `Path`. A `Path=/` cookie must outlive the token: see `cookie_scope`.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

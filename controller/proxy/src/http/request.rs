@@ -23,7 +23,7 @@ const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const VERIFIED_PATH: HeaderName = HeaderName::from_static("x-verified-path");
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// The prefix of a static token.
+/// The prefix of a static token: one that all users of a backend share, and that stays in the forwarded path.
 pub(crate) const STATIC_TOKEN: &str = "s.";
 /// Maximum length of a host: a DNS name with a trailing dot and a port. It bounds the cost of rewriting URLs.
 const HOST_BYTES_MAX: usize = 260;
@@ -130,7 +130,7 @@ pub(crate) fn has(parts: &Parts, name: &str, value: &str) -> bool {
     parts.headers.get_all(name).iter().eq([value])
 }
 
-/// Detects a navigation relayed by a service worker in Firefox. Only the last header differs from `fetch()`.
+/// Detects a navigation relayed by a Firefox service worker. A `fetch()` lacks `Upgrade-Insecure-Requests`.
 pub(crate) fn is_rewritten_navigation(parts: &Parts) -> bool {
     has(parts, "sec-fetch-mode", "same-origin")
         && has(parts, "sec-fetch-dest", "empty")
@@ -223,7 +223,7 @@ pub(crate) fn prepare(
     if let Ok(path) = path {
         headers.insert(VERIFIED_PATH, path);
     }
-    // Name the stripped prefix, except for a static token, which the backend would then add twice.
+    // Tell the backend the stripped `/TOKEN`. A static token stays in the path, and would be added twice.
     if let Some(token) = token.filter(|token| !token.starts_with(STATIC_TOKEN))
         && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
     {

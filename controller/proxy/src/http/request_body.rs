@@ -34,7 +34,7 @@ pub(crate) struct RequestBody {
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
-    /// Whether the rest is read and discarded if the request is refused.
+    /// Whether the rest of the body is read and discarded if the request is refused.
     discards: bool,
     /// Whether the client waits for `100 Continue`, which the first read sends.
     is_withheld: bool,

@@ -9,7 +9,7 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::response::Parts;
 use hyper::{Method, Response, StatusCode};
 
-/// Names the backend of a response, as Plane's proxies do.
+/// The header that names the backend of a response. Plane's proxy sends the same one.
 const BACKEND: HeaderName = HeaderName::from_static("x-plane-backend-id");
 const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
 pub(crate) const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
@@ -73,7 +73,7 @@ pub(crate) enum Own {
     Revoked,
     #[error("this session has ended, or has failed to start; its status URL says why")]
     Ended,
-    /// The controller did not say whether the token is unknown, expired or revoked, or its backend has ended.
+    /// The token is unknown, expired or revoked, or its backend has ended. The controller did not say which.
     #[error("this session has ended, or its address is not valid")]
     Gone,
     #[error("the proxy cannot read the route of this address; its `auth` may be nested too deeply")]
@@ -195,7 +195,7 @@ impl Own {
     }
 
     fn page(self, for_key: bool) -> String {
-        // Reload at once if the request was held. The reload is held too, so it does not spin.
+        // Reload at once if the request has waited for a backend. The reload waits too, so it does not spin.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController
@@ -305,7 +305,6 @@ pub(crate) fn allow_other_origins(headers: &mut HeaderMap) {
     }
 }
 
-/// Adds the `Server` and request id headers.
 pub(crate) fn add_general_headers(headers: &mut HeaderMap, id: HeaderValue) {
     headers.entry(header::SERVER).or_insert(SERVER);
     headers.insert(REQUEST_ID, id);
@@ -332,8 +331,7 @@ fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: Option<&str>)
     }
 }
 
-/// Rewrites a backend's response head for the client. For an upgrade, the caller restores the `Connection`
-/// and `Upgrade` headers.
+/// Rewrites a backend's response head for the client. The caller restores an upgrade's hop-by-hop headers.
 pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: Option<&str>, backend: &str) {
     let is_empty = !parts.headers.contains_key(header::TRANSFER_ENCODING)
         && parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// The initial interval between checks for a reset. It doubles after each check.
+/// The first interval between checks whether a half-closed client has sent a reset. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest interval between checks. If the FIN comes during a response, no probe can be sent, and the
 /// client counts as gone once the response has been idle for this long.
@@ -24,13 +24,13 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Counts the requests on one connection by reference counting: each request holds a clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Requests {
-    /// Held until the head of the response is ready.
+    /// Each request holds a clone until the head of its response is ready.
     pub(crate) unanswered: Arc<()>,
-    /// Held until the end of the response's body.
+    /// Each request holds a clone until the end of its response's body.
     pub(crate) unfinished: Arc<()>,
-    /// Set for a response whose client would take a FIN for a confirmation. Unless that response is
+    /// Set if the client would take a FIN as confirmation that its write was saved. Unless the response is
     /// completed, the connection then ends with a reset, even if the proxy is killed. Also set when a
-    /// response is aborted because its save has failed.
+    /// response is aborted because saving the backend's files has failed.
     pub(crate) must_reset: Arc<AtomicBool>,
 }
 

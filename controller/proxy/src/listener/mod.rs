@@ -40,15 +40,15 @@ const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// It also limits the small DATA frames that h2 buffers: each counts as 256 bytes less its length, against
 /// half of this window. So one stream's window fits even in frames of 8 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Limit on HTTP/2 stream resets. It exceeds the cancellations that fit in one read turn, and also bounds a
-/// connection's lifetime error resets, as for uploads that arrive long after their refusal.
+/// Limit on HTTP/2 streams that a client resets before they are accepted; it exceeds what one poll can read.
+/// It also limits the streams that a connection ever resets on errors, as for data long after a refusal.
 const RESETS_MAX: usize = 8_192;
 /// Pause after a failed accept, to let file descriptors become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// The longest wait for a certificate, which leaves time for the rest of the handshake.
 const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(60);
-/// How long a TLS handshake may take during the wind-down. It allows for a lost packet.
+/// How long a TLS handshake may take while the proxy shuts down. It allows for a lost packet.
 const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a draining connection checks whether its response is complete.
 const BUSY_POLL: Duration = Duration::from_millis(200);
@@ -57,7 +57,7 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 /// Serves clients until the proxy is stopping.
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
-    // Hold a drain token while accepting, so that a restart does not miss the last connection.
+    // Count this loop as unfinished work, so that a restart does not miss the last accepted connection.
     let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
     let mut complain = |problem: &dyn std::fmt::Display| {
@@ -199,7 +199,7 @@ async fn serve_http1(
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    // Linger before closing, since a response sent before the drain has promised keep-alive.
+    // On shutdown, wait before closing, since an earlier response has promised to keep the connection alive.
     let lingered = async {
         proxy.wind_down.begun.cancelled().await;
         while requests.is_busy() {

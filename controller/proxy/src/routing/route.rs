@@ -19,9 +19,9 @@ const FIXED_BYTES: usize = 512;
 #[derive(Debug)]
 pub(crate) struct Route {
     pub(crate) backend: Arc<Backend>,
-    /// The label of the backend's key, which scopes the cookies that are set under `/TOKEN/`.
+    /// The hash of the backend's key, which scopes the cookies that are set under `/TOKEN/`.
     pub(crate) key_id: String,
-    /// The cluster, whose name requests must be sent to.
+    /// The cluster's name, which is the host that requests must be sent to.
     pub(crate) cluster: String,
     /// If set, requests must be sent to this subdomain of the cluster.
     pub(crate) subdomain: Option<String>,
@@ -31,9 +31,9 @@ pub(crate) struct Route {
     pub(crate) allowed_origins: Vec<String>,
     /// The `x-verified-…` headers that are the same for all requests.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
-    /// The backend to request saves for, if responses must wait for saves.
+    /// The backend whose files must be saved before a response is sent, if the route requires that.
     pub(crate) writer: Option<Arc<Writer>>,
-    /// Whether reads and upgraded connections also wait for saves.
+    /// Whether reads and upgraded connections also wait for file saves, and not only writes.
     pub(crate) saves_always: bool,
     /// The token's revocation signal, set by the route table. `None` if the token cannot be revoked.
     pub(crate) holder: Option<Arc<Holder>>,
@@ -50,9 +50,9 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
-        // Always set the header, even if empty, to overwrite the secret of a backend that was tried before.
+        // Set the header even if empty: a retried request must not keep the previous backend's secret.
         headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
-        // A 0.7 controller sends no key id, so scope cookies to the backend, under an unused namespace.
+        // A controller of version 0.7 sends no key id, so derive one from the backend id instead.
         let of_backend =
             || KeyConfig { name: info.backend_id.clone(), namespace: "\0".into(), tag: String::new() };
         Self {
@@ -96,7 +96,6 @@ impl Route {
         }
     }
 
-    /// Returns the route's approximate memory use.
     pub(crate) fn bytes(&self) -> usize {
         let headers = self.headers.iter().map(|(_, value)| value.len());
         FIXED_BYTES + headers.chain(self.allowed_origins.iter().map(String::len)).sum::<usize>()

@@ -35,13 +35,13 @@ const ROUTES_MAX: usize = 20_000;
 const ROUTES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Maximum total size of the tokens in pending lookups.
 const AWAITED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// After this time, or half of a shorter ttl, the next use of a route refreshes it in the background.
+/// After this time, or half the key's ttl if that is less, using a route refreshes it in the background.
 const REFRESH_AFTER_MS: u64 = 5_000;
 /// Requests wait for a refresh of a route older than this, if a controller is connected.
 const CONFIRMED_WITHIN_MS: u64 = 10_000;
 /// The retry interval of a lookup, since an overloaded controller drops requests.
 const ASK_AGAIN_AFTER_MS: u64 = 5_000;
-/// How long a route may be used unconfirmed if the controller reports no ttl.
+/// How long a cached route may be used unconfirmed if the controller reports no ttl for its key.
 const TRUST_MS_DEFAULT: u64 = 60_000;
 
 /// The channel that notifies the requests waiting for a lookup.
@@ -51,7 +51,7 @@ pub(crate) type Answer = watch::Sender<Progress>;
 pub(crate) enum Progress {
     /// The lookup is pending. A request that times out gets this response.
     Waits(Own),
-    /// The route, or the response that the requests get instead.
+    /// The lookup is over, with its result or the error response for the waiting requests.
     Answered(Result<Found, Own>),
 }
 
@@ -82,8 +82,8 @@ struct CachedRoute {
     route: Arc<Route>,
     /// When a controller last confirmed the route.
     confirmed_ms: u64,
-    /// The ttl of the backend's key (invariant 2). After that long the backend may have terminated unnoticed,
-    /// and its port may belong to another backend.
+    /// How long the route may be used unconfirmed: the ttl of the backend's key. After that long the backend
+    /// may have terminated unnoticed, and its port may belong to another backend.
     trust_ms: u64,
     /// When the pending refresh was requested; `None` if there is none.
     asked_ms: Option<u64>,
@@ -92,7 +92,7 @@ struct CachedRoute {
 }
 
 impl CachedRoute {
-    /// Returns whether the route is fresh enough to use (invariant 2).
+    /// Returns whether a controller confirmed the route recently enough to use it (invariant 2).
     fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
         let age_ms = now_ms.saturating_sub(self.confirmed_ms);
         self.is_trusted(now_ms) && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
@@ -118,7 +118,7 @@ pub(crate) struct Routes {
     awaited_bytes: usize,
     /// The backends that have a cached route or are still in use.
     backends: HashMap<String, Arc<Backend>>,
-    /// The token holders that have a cached route or open requests.
+    /// The revocation signals of the tokens that have a cached route or open requests.
     holders: HashMap<TokenHolder, Arc<Holder>>,
     /// The tokens whose lookups must be sent to the controller.
     to_ask: HashSet<Arc<str>>,
@@ -131,7 +131,7 @@ pub(crate) struct Routes {
 impl Routes {
     /// Looks `token` up in the cache, and queues any needed query for [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
-        // A `Find` may use the route cached for `Start`, but must not refresh it, which could start the key.
+        // A `Find` lookup may use a `Start` lookup's route, but not refresh it, which could start a backend.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
             let start = Question { verb: Verb::Start, ..find }.to_string();
             let known = self.known.get(start.as_str());
@@ -258,7 +258,7 @@ impl Routes {
         Route { holder, ..Route::new(info, backend) }
     }
 
-    /// Returns the holders that have open requests or a usable route, and evicts all others.
+    /// Returns the token holders that have open requests or a usable route, and evicts all others.
     pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
         self.retain(|_, known| known.is_trusted(now_ms));
         self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);

@@ -1,8 +1,8 @@
 //! Limits the requests that wait for a route or are being served. One HTTP/2 connection can carry a hundred
 //! requests at once, so limiting client connections is not enough.
 //!
-//! One key can use three quarters of a proxy. The last quarter is only for keys that hold few slots. Waiting requests count by
-//! their key's host, and the others by their backend.
+//! One key can use three quarters of a proxy's slots. The last quarter is reserved for keys that hold few.
+//! Requests that wait for a route are counted by their key's host, and the others by their backend.
 
 use crate::backend::{Backend, Connection};
 use crate::closing::{self, Holder};
@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 
 /// A key may use the reserved last quarter only if it holds less than `1 / FEW_OF` of all slots.
 const FEW_OF: usize = 64;
-/// A key may always use the reserve for this many slots. A browser opens as many connections for one page.
+/// A key may hold this many slots even when they are scarce. A browser opens as many connections for a page.
 const FEW_MIN: usize = 6;
 /// The limit on one host's waiting requests while the table of pending lookups is nearly full.
 const FEW_AWAITED: usize = 64;
@@ -28,8 +28,8 @@ pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
     used >= max - max / 4
 }
 
-/// Per-key fair shares of the request slots. Unlike the `Shares` of controllers and drones, this displaces
-/// waiters, and takes no lock for a cached route.
+/// Per-key fair shares of the request slots. Unlike the `Shares` type of controllers and drones, it lets a
+/// new request displace a waiting one, and takes no lock for a request whose route is cached.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
@@ -70,7 +70,7 @@ impl RequestSlots {
         }
     }
 
-    /// Returns whether to close the connection after `status`, so refused clients do not fill the reserve.
+    /// Returns whether to close the connection after `status`, so refused clients do not use the last ones.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
         status.as_u16() >= 400 && self.lacks_connections()
     }
@@ -80,10 +80,10 @@ impl RequestSlots {
         is_scarce(self.connections.len(), self.max)
     }
 
-    /// Takes a slot to wait for a route. Beyond its host's share, a request displaces that host's oldest.
+    /// Takes a slot to wait for a route. If `host` has used up its share, displaces its oldest request.
     ///
-    /// Connection tokens do not show their backend, so they all share one host. The route of a ready backend arrives long before
-    /// its request becomes the oldest.
+    /// Connection tokens do not reveal their backend, so their requests all count as one host. The route of a
+    /// ready backend still arrives long before its request would be displaced.
     pub(crate) fn wait<'a>(&'a self, host: &'a str, routes_are_scarce: bool) -> Option<WaitSlot<'a>> {
         let waiters = &mut *self.waiters.lock();
         let held = waiters.by_host.get(host).map_or(0, BTreeMap::len);
@@ -154,7 +154,7 @@ impl InUse {
 impl Drop for InUse {
     fn drop(&mut self) {
         self.backend.end_use();
-        // Clear the task's holder, since a load balancer reuses the connection for other users.
+        // Untie the task from this token's revocation, since a load balancer reuses connections across users.
         closing::serve(None);
     }
 }

@@ -1,4 +1,4 @@
-//! Buffers a backend's output until a save that began afterwards has succeeded.
+//! Buffers a backend's output until a save of its files that began afterwards has succeeded.
 //!
 //! ```text
 //!   push ──▶ uncovered ──cover──▶ waits for a save ──▶ saved ──▶ poll_next
@@ -31,11 +31,11 @@ pub(crate) struct Gate<T> {
     /// The buffered pieces, oldest first, each with the bytes charged for it.
     pieces: VecDeque<(T, usize)>,
     bytes: usize,
-    /// How many of the oldest pieces are saved and may be sent.
+    /// How many of the oldest pieces may be sent, because the file save that they waited for has succeeded.
     saved: usize,
-    /// The pending waits, each with the number of unsaved pieces that it covers.
+    /// The pending waits for a file save, each with the number of pieces that it will release.
     waits: VecDeque<(Wait, usize)>,
-    /// How many of the newest pieces no wait covers yet.
+    /// How many of the newest pieces are not yet assigned to a wait for a save.
     uncovered: usize,
     uncovered_bytes: usize,
     saves: Arc<Saves>,
@@ -84,7 +84,7 @@ impl<T> Gate<T> {
         self.saves.held_bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Makes all uncovered pieces wait for the backend's next save.
+    /// Makes the pieces pushed since the last call wait for the next save of the backend's files.
     pub(crate) fn cover(&mut self) {
         let count = std::mem::take(&mut self.uncovered);
         self.uncovered_bytes = 0;
@@ -94,7 +94,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Polls the oldest wait. Without one, returns `Pending` and registers no waker. An error is final.
+    /// Polls the oldest wait for a save. With none, returns `Pending` without a waker. An error is final.
     pub(crate) fn poll_save(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some((wait, covered)) = self.waits.front_mut() else { return Poll::Pending };
         ready!(wait.poll(cx))?;
@@ -103,7 +103,7 @@ impl<T> Gate<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns the oldest piece once it is saved. Registers no waker if no piece is covered.
+    /// Returns the oldest piece once its save has succeeded. Registers no waker if no save is awaited.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, NotSaved>> {
         while self.saved == 0 {
             ready!(self.poll_save(cx))?;

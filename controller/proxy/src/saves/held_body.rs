@@ -18,13 +18,13 @@ const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
 /// without changes takes a round trip to the drone and a scan of the files.
 const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 
-/// When a body requests the save for its pieces.
+/// When a response body requests the file save that releases its buffered pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// After [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], to need fewer saves.
+    /// Request the save after [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], to need fewer saves.
     Batched,
-    /// At once, since under `save: always` a pause would delay reads and events that follow no write. Only
-    /// the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
+    /// Request the save at once, since under `save: always` a pause would delay reads and events that follow
+    /// no write. Only the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
     Prompt,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct HeldBody<B> {
     body: B,
     has_ended: bool,
     gate: Gate<Piece>,
-    /// Bytes of the body that are in the gate.
+    /// Bytes of the body that are buffered in the [`Gate`].
     held_bytes: u64,
     pace: Pace,
     /// The [`TRICKLE_PAUSE`] timer, started when the body last requested a save.

@@ -1,5 +1,4 @@
-//! The backend's side of an upgraded connection under `save: always`. Its bytes and its end pass through a
-//! [`Gate`], unparsed.
+//! The backend's side of an upgraded connection under `save: always`. A [`Gate`] delays its bytes and EOF.
 
 use crate::saves::gate::Gate;
 use bytes::Bytes;
@@ -12,8 +11,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Maximum size of one piece. Reads use a stack buffer, so a quiet connection keeps no buffer.
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
-/// Marks a 101 response whose tunnel waits for saves. EOF also confirms writes, so the client's connection
-/// must end with a reset unless the EOF was saved.
+/// Marks a 101 response whose tunnel waits for file saves. A client may take EOF as confirmation of its
+/// writes, so its connection must end with a reset unless a save followed the backend's EOF.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeldUpgrade;
 
@@ -24,7 +23,7 @@ pub(crate) struct HeldStream<S> {
     /// The unread rest of the last piece that left the gate.
     saved: Bytes,
     has_ended: bool,
-    /// A read error, reported after the pieces before it. It confirms nothing, so it needs no save.
+    /// A read error, reported after the buffered bytes. It confirms no write, so it waits for no save.
     failure: Option<io::Error>,
 }
 

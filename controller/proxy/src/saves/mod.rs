@@ -52,7 +52,7 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Polls for the save, and succeeds at most once. Counts failures here, so that a response counts once.
+    /// Polls for the save, and succeeds at most once. Failures are counted here, so once for each response.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
         let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
@@ -69,7 +69,7 @@ impl Wait {
     }
 }
 
-/// The channel of the waits that share one request. It is set to true on success, and dropped otherwise.
+/// The channel of the waits that share one save request. It is set to true on success, and else dropped.
 type Waits = watch::Sender<bool>;
 
 struct PendingSave {
@@ -80,7 +80,7 @@ struct PendingSave {
 
 #[derive(Default)]
 struct SaveQueue {
-    /// The waits for the next request, with an entry for exactly the backends in `due` or `in_flight`.
+    /// The waits for each backend's next save request. Exactly the backends in `due` or `in_flight` have one.
     next: HashMap<Arc<Writer>, Waits>,
     due: Vec<Arc<Writer>>,
     in_flight: PendingRequests<PendingSave>,
@@ -90,7 +90,7 @@ pub(crate) struct Saves {
     queue: Mutex<SaveQueue>,
     /// Notified when [`Self::take_requests`] may have requests to send.
     pub(crate) is_due: Notify,
-    /// The total bytes buffered by the gates of all backends.
+    /// The total bytes of all backends' responses that are buffered until a save.
     pub(crate) held_bytes: AtomicUsize,
     /// Tracks the waits, so that a stopping proxy can drain them.
     waiting: TaskTracker,
@@ -160,12 +160,11 @@ impl Saves {
         requests
     }
 
-    /// Returns the number of save requests sent so far.
     pub(crate) fn request_count(&self) -> u64 {
         self.queue.lock().in_flight.id_count()
     }
 
-    /// Returns the requests in flight, which a new session must resend.
+    /// Returns the save requests in flight, which a new controller session must resend.
     pub(crate) fn in_flight(&self) -> Vec<SaveRequest> {
         self.queue.lock().in_flight.iter().map(|(id, save)| self.request(*id, &save.writer)).collect()
     }
@@ -179,7 +178,7 @@ impl Saves {
         if let Some(PendingSave { writer, waits, .. }) = queue.in_flight.remove(id) {
             waits.send_replace(saved);
             if queue.next.get(&writer).is_some_and(Waits::is_closed) {
-                // Nothing waits for another request, so the session need not wake.
+                // Nothing waits for a further save, so the task that sends save requests need not wake.
                 queue.next.remove(&writer);
             } else {
                 queue.due.push(writer);

@@ -40,7 +40,6 @@ impl Conntrack {
         Netlink::open(libc::NETLINK_NETFILTER).map(Self)
     }
 
-    /// Reads the whole table, and deletes the flows that match.
     pub fn delete(&self, matches: impl Fn(Flow) -> bool) -> io::Result<()> {
         let deletion = |body: Value| {
             let get = |kind| body.skip(NFGENMSG_BYTES)?.attribute(kind);

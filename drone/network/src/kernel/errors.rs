@@ -1,5 +1,3 @@
-//! Helpers for the kernel's error codes.
-
 use std::fmt::Display;
 use std::io;
 

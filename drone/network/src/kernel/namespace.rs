@@ -37,8 +37,8 @@ fn on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Re
     })
 }
 
-/// Takes the lock that serialises the drones' network setup and removal. Any user can hold this lock, so
-/// after a timeout it returns `None` and the caller proceeds without it.
+/// Takes the lock that serialises the drones' network setup and removal. Any local user could hold the lock
+/// forever, so after a timeout this returns `None` and the caller proceeds without it.
 pub fn lock() -> io::Result<Option<Flock<OwnedFd>>> {
     let began = Instant::now();
     while began.elapsed() < LOCK_TIMEOUT {

@@ -1,5 +1,4 @@
-//! Parses the output of `nft list ruleset`. Some versions print invalid JSON for the rules of iptables, so
-//! this reads the text.
+//! Parses the text of `nft list ruleset`, since some versions print invalid JSON for the rules of iptables.
 
 #[derive(Debug)]
 pub struct ListedTable<'a> {

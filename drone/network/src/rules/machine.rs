@@ -1,7 +1,7 @@
 //! A drone's nftables table on the machine, which does NAT and blocks the forwarding of other traffic.
 //!
-//! Operators save the whole ruleset, and load it at boot, before links such as `docker0` exist. One `iif` of
-//! a missing link would fail their whole firewall, so rules match links by name.
+//! Operators save the whole ruleset, and load it at boot, before links such as `docker0` exist. Matching a
+//! missing link by index (`iif`) would make their whole firewall fail to load, so rules match links by name.
 
 use super::syntax::{add_elements, each, family};
 use crate::layout::{Layout, NAME_PREFIX, machine_name};
@@ -17,9 +17,9 @@ pub struct MachineFacts {
     pub foreign_ips: BTreeSet<IpAddr>,
     /// The addresses that backends query, each with its resolver.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
-    /// The links that forward IPv4 only because of drones.
+    /// The links on which only drones have enabled IPv4 forwarding, so other forwarded traffic is dropped.
     pub restricted_links: Vec<String>,
-    /// Whether the machine forwards IPv6 only because of drones.
+    /// Whether only drones have enabled IPv6 forwarding, so other forwarded traffic is dropped.
     pub restricts_ipv6: bool,
     /// The name and hardware address of each bridge.
     pub bridges: Vec<(String, [u8; 6])>,

@@ -17,15 +17,15 @@ pub const OPEN_PORTS: &str = "open_ports";
 /// The router's end of its link to the machine.
 pub const UPLINK: &str = "uplink";
 
-/// The link group that may open no connection. Every new link is in it.
+/// The group of links whose backends may open no connection. Every new link is in it.
 pub const GROUP_CLOSED: u32 = 0;
-/// The link group that is about to be deleted.
+/// The group of links that are about to be deleted.
 pub const GROUP_DELETED: u32 = 1;
-/// The link group with the default outbound rules. Each higher group also has an egress list.
+/// The group of links with the default outbound rules. Each higher group adds an egress allowlist.
 pub const GROUP_INTERNET: u32 = 2;
 
-/// The hop limit that marks backends' connections to possible backend ports, which drones then refuse.
-/// Addresses are not enough: a backend uses its machine's address, which is admitted if a proxy runs there,
+/// Backends' packets to possible backend ports get this hop limit, and drones refuse such packets. Filtering
+/// by address is not enough: a backend uses its machine's address, which is admitted if a proxy runs there,
 /// and a newly joined machine is not yet blocked. Other systems start with a hop limit of 64 or more.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
@@ -34,7 +34,7 @@ fn through_nat64(ip: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(NAT64.to_bits() | u128::from(ip.to_bits()))
 }
 
-/// Returns the addresses at which a backend could reach `ip`.
+/// Returns the addresses at which a backend could reach `ip`: directly, and for IPv4 through NAT64.
 fn aliases(ip: IpAddr) -> Vec<IpAddr> {
     match ip.to_canonical() {
         IpAddr::V4(ip) => vec![ip.into(), through_nat64(ip).into()],

@@ -1,4 +1,4 @@
-//! Classifies a request to a key's origin, and finds its token. Does no IO, so a refusal starts nothing.
+//! Classifies a request to a key's origin, and finds its token. Does no IO, so a refusal starts no backend.
 
 use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
 use crate::http::cookie::{self, Jar};
@@ -22,20 +22,19 @@ const SWITCH: &str = "holdfast-switch";
 /// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Reach the backend with a token in the query or a header. Browsers add neither automatically, so any
-    /// origin is allowed.
+    /// Forward the request, from any origin: its token is in the query or a header, where no browser adds it.
     Bearer,
-    /// Reach the backend with the token in the cookie.
+    /// Forward the request, whose token is in the login cookie.
     Cookie,
-    /// Reach the backend with the cookie, in a navigation that may be inside a foreign frame.
+    /// Serve a page that repeats a navigation, since a service worker has hidden which page caused it.
     Resume,
-    /// A CORS preflight with the token parameter.
+    /// Handle a CORS preflight that has the token in its query.
     Preflight,
-    /// A CORS preflight for a request that will have the token header.
+    /// Answer a CORS preflight for a request that will have the token in a header.
     HeaderPreflight,
-    /// A browser's navigation with the token parameter.
+    /// Start the login of a browser that navigates to a URL with the token in its query.
     Visit,
-    /// Set the cookie, for a page of the key's own origin. With `may_switch` it may replace another user's.
+    /// Set the login cookie for a page of the key's origin. With `may_switch` it may replace another user's.
     LogIn {
         jar: Jar,
         may_switch: bool,
@@ -53,7 +52,7 @@ pub(crate) struct Access {
     pub(super) token: String,
     /// The token in the cookie, which may differ from `token`.
     pub(super) cookie: Option<String>,
-    /// Whether the route lookup may start the key.
+    /// Whether the route lookup may start a backend for the key.
     pub(super) verb: Verb,
     /// Path and query without the proxy's parameters. It begins with `/`.
     pub(super) target: PathAndQuery,
@@ -116,7 +115,7 @@ impl Access {
             .filter(|sender| allowed.iter().any(|origin| origin.as_bytes() == sender.as_bytes()))
     }
 
-    /// Returns the hash that identifies `user` in a cookie, computed like a key's label from host and name.
+    /// Returns the hash of this host and `user` that identifies the user in a cookie.
     pub(super) fn user_hash(&self, user: Option<&str>) -> String {
         let name = user.unwrap_or_default().to_owned();
         label(&KeyConfig { name, namespace: self.host_name.clone(), tag: String::new() })
@@ -190,7 +189,6 @@ fn split_pair(pair: &str) -> (&str, &str) {
     pair.split_once('=').unwrap_or((pair, ""))
 }
 
-/// Returns the first value of the query parameter `name`.
 fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
     pairs(uri).map(split_pair).find(|(given, _)| *given == name).map(|(_, value)| value)
 }

@@ -1,8 +1,7 @@
-//! The proxy's own responses at a key's origin: login, logout and preflights. None of them starts a key.
+//! The proxy's own responses at a key's origin: login, logout and preflights. None of them starts a backend.
 //!
-//! A browser stores a cookie even from a response that `frame-ancestors` blocks. A navigation that may be in
-//! a frame therefore gets no cookie. It gets a page that runs only where framing is allowed, and whose script
-//! requests the cookie.
+//! A browser stores a cookie even from a response that `frame-ancestors` blocks. So a navigation that may be
+//! in a frame gets a page instead, which runs only where framing is allowed and then requests the cookie.
 
 use super::access::{Access, Action};
 use super::{pages, responses, sender};
@@ -21,7 +20,7 @@ pub(super) struct Exchange<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) parts: &'a Parts,
     pub(super) access: &'a Access,
-    /// The deadline for the controller's response.
+    /// The deadline for a controller to validate the token.
     pub(super) until: Instant,
 }
 
@@ -79,10 +78,10 @@ impl Exchange<'_> {
         Ok(response)
     }
 
-    /// Restarts a navigation that came through a service worker from the key's own origin. It responds with
-    /// 409, which service workers do not cache.
+    /// Responds to a navigation whose sender a service worker has hidden, with a page that repeats it from
+    /// the key's own origin. The status is 409, which service workers do not cache.
     async fn resume(&self) -> Result<Response<Bytes>, Own> {
-        // An anonymous request may come from the application itself, inside an allowed origin's frame.
+        // A request without `Referer` may come from the application itself, in an allowed origin's frame.
         let is_anonymous = sender::is_anonymous(self.parts);
         let framers =
             if is_anonymous { self.check(&self.access.token).await?.allowed_origins } else { Vec::new() };

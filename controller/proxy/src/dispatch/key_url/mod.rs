@@ -64,7 +64,7 @@ pub(crate) async fn answer(
     };
     let until = Instant::now() + hold;
     let exchange = Exchange { proxy, parts: &parts, access: &access, until };
-    // Box the exchange, or it would enlarge the future of every other request.
+    // Box this future, or it would enlarge the future of every other request.
     if !matches!(access.action, Action::Bearer | Action::Cookie)
         && let Some(response) = Box::pin(exchange.respond()).await?
     {
@@ -83,7 +83,7 @@ pub(crate) async fn answer(
     Ok(response)
 }
 
-/// The delivery state of a request whose first route is known.
+/// The state of a request that is tried on one backend of its key after another.
 struct Delivering<'a> {
     question: &'a str,
     route: Arc<Route>,
@@ -130,19 +130,19 @@ async fn deliver(
         if left().is_zero() {
             return Err(Own::NotReplaced);
         }
-        // Count an ending backend in advance, since looking up the route again starts another.
+        // If this backend is about to end, count its successor now, since the next route lookup starts it.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(Own::Exited);
         }
         route = next_route(proxy, question, until, Some(backend.id.as_str()), &mut tried).await?;
-        // Overwrite the route's headers. The token is the same, so the set of header names is too.
+        // Overwrite the previous route's headers. The token is the same, so the header names are too.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());
         }
     }
 }
 
-/// Waits for the key's route. Adds each backend other than `last` to `tried`, even if it exits at once.
+/// Waits for the key's route. Counts each backend other than `last` in `tried`, even if it exits at once.
 async fn next_route(
     proxy: &Proxy,
     question: &str,

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long `/ready` waits to learn whether its host is a key's. Load balancers request it under any name.
+/// How long a request for `/ready` waits to learn if its host is a key's. Load balancers use any host name.
 const READY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) enum NamedHost {
@@ -39,7 +39,7 @@ pub(crate) fn candidate(parts: &Parts, cluster: &str) -> Option<String> {
     Some(host_name(named)).filter(|host| is_host_name(host) && !belongs_to_cluster(host, &host_name(cluster)))
 }
 
-/// Looks up the key that owns `host`. If the host is public, starts the key and waits for its backend.
+/// Looks up the key that owns `host`. If the host is public, starts the key's backend and waits for it.
 pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duration) -> Result<NamedHost, Own> {
     let is_connected = proxy.routes().is_connected;
     if proxy.private_hosts.has(host, is_connected) {
@@ -69,7 +69,7 @@ pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duratio
     Ok(found)
 }
 
-/// Refuses a request without a token, unless its host is a public host name that looks like a key's origin.
+/// Refuses a tokenless request to a `LABEL.KEY_DOMAIN` host, unless that is also a key's public host name.
 pub(super) async fn answer_without_token(
     proxy: &Arc<Proxy>,
     parts: Parts,

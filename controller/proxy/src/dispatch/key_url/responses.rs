@@ -35,7 +35,7 @@ pub(super) fn clear_cache(response: &mut Response<Bytes>) {
     response.headers_mut().insert("clear-site-data", HeaderValue::from_static(r#""cache""#));
 }
 
-/// Clears the token cookie in both jars.
+/// Clears the token cookie, in both its `SameSite=Lax` and its `Partitioned` form.
 pub(super) fn log_out(mut response: Response<Bytes>) -> Response<Bytes> {
     for jar in [Jar::Lax, Jar::Partitioned] {
         cookie::set(response.headers_mut(), cookie::TOKEN, "", 0, jar);
@@ -64,15 +64,15 @@ pub(super) fn ask_for_whole(request: &mut HeaderMap) {
     request.remove(header::IF_MODIFIED_SINCE);
 }
 
-/// Keeps a backend from setting the proxy's cookie, and from setting or clearing the cookies of all keys of its site.
+/// Keeps a backend from setting the proxy's cookies, and from setting or clearing other keys' cookies.
 pub(super) fn protect_cookies(headers: &mut HeaderMap) {
     cookie::protect(headers);
     confine_to_host(headers);
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
 }
 
-/// Protects the proxy's cookies from a backend's response, and the response from other origins. The pages of
-/// all keys share the browser's cache, so they could otherwise load it without passing the proxy.
+/// Protects the proxy's cookies from a backend's response, and the response from other origins. All keys'
+/// pages share the browser's cache, so another key's page could otherwise load the response from there.
 pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();
