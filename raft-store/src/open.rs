@@ -162,7 +162,7 @@ async fn start(
     .map_err(storage("reading the state", &dir.join("state")))?;
     let me = Me { id: naming.member_id, cluster_id: naming.cluster_id.clone(), disk: log.disk().clone() };
     let id = me.id;
-    tracing::info!(id, cluster = %me.cluster_id, disk = %me.disk.identity, start = me.disk.starts.last().number, "this is a member");
+    tracing::info!(id, cluster = %me.cluster_id, disk = %me.disk.identity, start = me.disk.starts.last().number, "opening the replica");
     let endpoint = Endpoint::new(me, config.advertise_url.clone(), MembershipView::new(members));
     let endpoint = Arc::new(endpoint.with_tls(config.peer_tls.clone()));
     let checksums = Arc::new(checksums);

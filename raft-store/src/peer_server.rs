@@ -330,7 +330,7 @@ impl PeerServer {
         let reply = match received {
             Ok(reply) => reply,
             Err(error) => {
-                tracing::warn!(from, %error, "a snapshot did not arrive whole");
+                tracing::warn!(from, %error, "failed to receive a snapshot");
                 let why = error.to_string();
                 if is_write_refused(&why) {
                     // Fail the replica, or the leader would keep resending a snapshot that cannot be stored.

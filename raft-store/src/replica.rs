@@ -300,7 +300,7 @@ impl Replica {
         match closed.await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the state was not made durable; the log will replay it")
+                tracing::warn!(%error, "failed to flush the state at shutdown; the log will be replayed")
             }
             Err(error) => tracing::warn!(%error, "closing the databases failed"),
         }

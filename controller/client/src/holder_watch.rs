@@ -119,7 +119,7 @@ impl HolderFollower {
                 Ok(holder) => return Ok(holder),
                 Err(error) if error.kind() == Some(ApiErrorKind::Gone) => self.events = None,
                 Err(error) if is_lasting(&error) => return Err(error),
-                Err(error) => tracing::debug!(key = self.name, %error, "watching the holder again"),
+                Err(error) => tracing::debug!(key = self.name, %error, "the holder watch failed; retrying"),
             }
             sleep(Duration::from_millis(round.left_ms())).await;
         }

@@ -168,7 +168,7 @@ impl Collector {
 
     async fn run_hourly(&self) {
         while let Err(error) = self.resume().await {
-            tracing::error!(%error, "cannot read which keys are to be collected");
+            tracing::error!(%error, "failed to read the keys due for garbage collection");
             tokio::time::sleep(SHORT_DELAY).await;
         }
         loop {

@@ -43,7 +43,7 @@ pub(crate) async fn follow(
             _ = scans.tick() => {
                 let room = LACKING_KEYS_MAX.saturating_sub(own.state.lock().progress.lacking_keys);
                 if let Err(error) = scan(raft, &mut backlog, room).await {
-                    tracing::error!(%error, "cannot read which saves this copy must have");
+                    tracing::error!(%error, "failed to read this replica's required saves");
                 }
                 let (progress, resume) = backlog.progress();
                 let mut state = own.state.lock();
@@ -114,7 +114,9 @@ async fn catch_up(
         Err(ReplicaError::Missing(why)) => {
             tracing::error!(key.namespace, key = key.name, "no controller has all of its last save: {why}");
         }
-        Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "cannot catch up yet"),
+        Err(error) => {
+            tracing::debug!(key.namespace, key = key.name, %error, "failed to fetch a required save")
+        }
     }
     (key, required.index, outcome.map(drop))
 }

@@ -76,7 +76,7 @@ impl Reclaimer {
             sleep(TICK).await;
             let began = Instant::now();
             if let Err(error) = self.pass(&mut cooldown_ends).await {
-                tracing::debug!(%error, "cannot make room");
+                tracing::debug!(%error, "failed to free replica space");
             }
             *self.last_pass.lock() = Some(began);
             self.pass_ended.notify_waiters();

@@ -76,7 +76,7 @@ impl Scrubber<'_> {
                 tag: String::new(),
             });
             if let Err(error) = self.scrub(after).await {
-                tracing::warn!(%error, "the scrub of this copy has failed, and will go on");
+                tracing::warn!(%error, "the replica's scrub failed; it will resume");
                 sleep(RETRY_PAUSE).await;
             }
         }
@@ -119,7 +119,7 @@ impl Scrubber<'_> {
         let folder = folder_of(key);
         for (name, _) in self.completer.own.list(folder.path()).await? {
             if let Err(error) = self.throttled(self.check(&folder, &name)).await {
-                tracing::debug!(%error, name, "an object cannot be checked or repaired now");
+                tracing::debug!(%error, name, "the scrub failed to check or repair an object");
             }
         }
         self.completer.forget(Some(key));

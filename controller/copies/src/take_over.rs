@@ -308,7 +308,7 @@ impl TakeOver<'_> {
                         self.survey.poll_reports().await?.into_values().flatten().map(|it| it.bytes).sum();
                     *self.progress.lock() =
                         format!("copying {}; the copies have {} MiB together", key_text(key), bytes >> 20);
-                    tracing::debug!(why, "a take-over waits");
+                    tracing::debug!(why, "the store take-over is waiting");
                 }
                 Err(ReplicaError::Missing(_)) => return Ok(None),
                 Err(error) => return Err(error.into()),

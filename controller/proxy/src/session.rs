@@ -136,7 +136,7 @@ impl Session {
                 match self.open(&leader, Occasion::MoveToLeader).await {
                     Ok(opened) => return opened,
                     Err(error) => {
-                        info!(controller = leader, "staying at {url}: {error}");
+                        info!(controller = leader, "cannot move to the leader; staying at {url}: {error}");
                         self.discovery.avoid(&leader);
                     }
                 }
@@ -311,7 +311,7 @@ impl Session {
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may send unknown messages. They may hold tokens, so they are not logged.
                 Err(error) => {
-                    warn!("a message that is not understood: {error}");
+                    warn!("failed to parse a controller's message: {error}");
                     if let Some(token) = MessageToProxy::answered_token(text.as_str()) {
                         self.proxy.routes().answered(&token, Err(Own::UnreadableRoute), self.proxy.now_ms());
                     }

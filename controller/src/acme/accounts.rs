@@ -40,7 +40,7 @@ impl Accounts {
                     let account = AcmeAccount { email: config.email.clone(), ..record };
                     propose(app, TlsCommand::SetAccount { previous, account }).await?;
                 }
-                Err(error) => tracing::warn!(%error, "the CA keeps the previous contact address"),
+                Err(error) => tracing::warn!(%error, "failed to update the ACME account's contact address"),
             }
         }
         Ok(account)

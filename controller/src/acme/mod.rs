@@ -67,6 +67,6 @@ async fn work_on(app: App, accounts: Arc<Accounts>, name: String) {
         lease.step(result).await
     };
     if let Err(error) = worked.await {
-        tracing::debug!(name, %error, "left a certificate to the next holder of its lease");
+        tracing::debug!(name, %error, "abandoned a certificate order to the next holder of its lease");
     }
 }

@@ -80,7 +80,7 @@ impl AddressDirectory {
 fn bounded<'a, T: Copy + Ord + 'a>(addresses: impl Iterator<Item = &'a T>, max: usize) -> BTreeSet<T> {
     let all: BTreeSet<T> = addresses.copied().collect();
     if all.len() > max {
-        tracing::error!("a drone is told only {max} of {} addresses of machines or proxies", all.len());
+        tracing::error!("truncated a drone's list to {max} of {} machine or proxy addresses", all.len());
     }
     all.into_iter().take(max).collect()
 }

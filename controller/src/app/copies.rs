@@ -108,7 +108,7 @@ pub fn start(
     store.serve_channels(move |mut channel| {
         let served = serving.upgrade().map(|copies| {
             if let Err(error) = move_to_runtime(&mut channel, copies.runtime()) {
-                tracing::debug!(%error, "a connection of the copies stays on the Raft thread");
+                tracing::debug!(%error, "failed to move a replica connection off the Raft thread");
             }
             copies.serve(Box::new(channel))
         });

@@ -34,7 +34,7 @@ pub async fn release_code(app: App) {
             Ok((unneeded, drones)) => {
                 for code in unneeded {
                     if let Err(Failure { message: error, .. }) = release(&app, &code, &drones).await {
-                        tracing::warn!(template = code.template, error, "unused code is not deleted yet");
+                        tracing::warn!(template = code.template, error, "failed to delete unused code");
                     }
                 }
             }

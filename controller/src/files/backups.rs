@@ -22,7 +22,7 @@ pub fn command(target: &str, change: BackupChange, age_ms: u64) -> Command {
 pub async fn record_schedule(app: App) {
     while app.until_leader().await {
         if let Err(error) = schedule(&app).await {
-            tracing::debug!(%error, "the target of backups was not recorded");
+            tracing::debug!(%error, "failed to record the backup target");
         }
         tokio::time::sleep(INTERVAL).await;
     }

@@ -253,7 +253,7 @@ impl QueryingDrone {
                 key,
                 lost,
                 save,
-                "a key goes on without the unsaved files of a lost drone"
+                "resuming a key without its unsaved files: their drone is lost"
             );
         }
         // The reply has the store's ownership epoch from this replica, so catch up if that may be stale.

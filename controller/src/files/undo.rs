@@ -34,7 +34,7 @@ pub async fn undo_trials(app: App) {
                 join_all(undos.iter().map(|undo| attempt(&app, undo, &drones))).await;
             }
             Err(error) => {
-                tracing::warn!(%error, "the files of failed starts cannot be restored");
+                tracing::warn!(%error, "failed to read the due rollbacks of keys' files");
                 sleep(RETRY).await;
             }
         }
@@ -60,10 +60,10 @@ async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     }
     match restore(app, undo, drones).await {
         Ok(()) => {
-            tracing::info!(namespace = key.namespace, key = key.name, %save, "a failed start is undone")
+            tracing::info!(namespace = key.namespace, key = key.name, %save, "rolled back the files of a failed start")
         }
         Err(Failure { message, .. }) => {
-            tracing::warn!(namespace = key.namespace, key = key.name, %save, error = message, "a failed start is not undone yet");
+            tracing::warn!(namespace = key.namespace, key = key.name, %save, error = message, "failed to roll back a failed start's files");
             sleep(RETRY).await;
         }
     }

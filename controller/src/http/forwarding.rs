@@ -53,7 +53,7 @@ pub async fn forward(
     let url = members.into_iter().find(|other| other.id == member).and_then(|other| other.url);
     let Some((url, path)) = url.zip(uri.path_and_query()) else { return Ok(None) };
     if is_downgrade(&app.settings.advertise_url, &url) {
-        tracing::warn!(member, url, "a request is not passed on without TLS: it holds a secret");
+        tracing::warn!(member, url, "refused to forward a request without TLS: it holds a secret");
         return Err(not_sent(format!("it has no TLS; send the request to {url}")));
     }
     let request = app.http.get(format!("{}{path}", url.trim_end_matches('/')));
@@ -62,7 +62,7 @@ pub async fn forward(
         Ok(Ok(received)) => received,
         Ok(Err(error)) => {
             let why = if error.is_connect() { holdfast_tls::explain(&error) } else { None };
-            tracing::warn!(%error, member, why = why.as_deref(), "a request can't be passed on");
+            tracing::warn!(%error, member, why = why.as_deref(), "failed to forward a request");
             return why.map_or(Ok(None), |why| Err(not_sent(format!("{why}; check --ca and --client-cert"))));
         }
         Err(_) => return Ok(None),

@@ -64,7 +64,7 @@ impl KeyFeed {
                 biased;
                 renewal = renewals.recv() => match renewal {
                     Ok(renewal) => renewed.push(renewal),
-                    Err(error) => tracing::warn!(%error, "watches have missed renewals: this controller is too busy"),
+                    Err(error) => tracing::warn!(%error, "key watches missed renewals: this controller is too busy"),
                 },
                 () = changes.changed(), if self.events.has_readers() => {}
                 () = self.joined.notified() => {}

@@ -93,7 +93,7 @@ async fn until_writable(settings: &Settings, first_pause: Duration, report: impl
             }
             // Delete unfinished snapshots. This fails while the old replica still holds the directory.
             if let Err(error) = remove_leftovers(&dir) {
-                tracing::debug!(%error, "unfinished snapshots are not deleted yet");
+                tracing::debug!(%error, "failed to delete unfinished snapshots");
             }
             check_writable(&dir, reserve)
         });

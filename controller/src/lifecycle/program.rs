@@ -102,7 +102,7 @@ async fn stop() {
         }
         // Keep running without handlers: SIGKILL still works, and loses no acknowledged write.
         (Err(error), _) | (_, Err(error)) => {
-            tracing::error!(%error, "signals cannot be received");
+            tracing::error!(%error, "failed to install signal handlers");
             std::future::pending().await
         }
     }

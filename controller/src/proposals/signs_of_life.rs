@@ -29,14 +29,14 @@ impl Proposals {
     /// Queues a heartbeat. If the queue is full, drops it, since a newer one follows.
     pub fn heartbeat(&self, heartbeat: HeartbeatItem, is_first: bool, lease: &LeaseConfig) {
         if self.heartbeats.try_send((heartbeat, 1, wait_max(is_first, lease))).is_err() {
-            tracing::warn!("a heartbeat was dropped: too many wait to be recorded");
+            tracing::warn!("dropped a heartbeat: the proposal queue is full");
         }
     }
 
     /// Queues a keep-alive for a backend. If the queue is full, drops it, since a newer one follows.
     pub fn keep_alive(&self, backend_id: String) {
         if self.keep_alives.try_send(((backend_id, None), 1, KEEP_ALIVE_WAIT)).is_err() {
-            tracing::warn!("a keep-alive was dropped: too many wait to be recorded");
+            tracing::warn!("dropped a keep-alive: the proposal queue is full");
         }
     }
 

@@ -213,7 +213,7 @@ impl ProxySession {
             if !std::mem::replace(&mut self.has_refused_lookup, true) {
                 tracing::warn!(
                     proxy = self.name,
-                    "routes are not looked up: {} of this proxy's tokens wait for their backends",
+                    "dropping route lookups: {} of this proxy's tokens wait for their backends",
                     self.lookups.len()
                 );
             }

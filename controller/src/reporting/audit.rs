@@ -110,7 +110,7 @@ impl AuditLog {
                 Self(Some(Arc::new(Writer { lines, _end: ThreadEnd { ended: Mutex::new(ended), wait_max } })))
             }
             Err(error) => {
-                tracing::error!(%error, "the audit log has no thread, so its lines are in this log");
+                tracing::error!(%error, "failed to start the audit log's thread; audit lines go to this log");
                 Self(None)
             }
         }

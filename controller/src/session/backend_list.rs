@@ -114,7 +114,7 @@ impl BackendList {
             }
         }
         if !unheld.is_empty() {
-            tracing::warn!(count = unheld.len(), "listed backends hold no key");
+            tracing::warn!(count = unheld.len(), "the drone lists backends that hold no key");
         }
         drone.send(&MessageToDrone::AckBackends {})?;
         Ok(unheld)

@@ -113,7 +113,7 @@ impl DroneOutbox {
         self.stalled_ticks =
             if is_waiting && before == self.confirmed_bytes { self.stalled_ticks + 1 } else { 0 };
         if self.stalled_ticks > STALLED_TICKS_MAX + self.queue.unconfirmed_bytes() / BYTES_PER_TICK_MIN {
-            tracing::warn!("the drone takes nothing of what is sent to it");
+            tracing::warn!("closing the session: the drone stopped reading");
             return Err(End::Gone);
         }
         Ok(())

@@ -99,7 +99,7 @@ impl Renewals {
             }
         }
         if dropped > 0 {
-            tracing::warn!(dropped, "renewals are left unanswered: too many wait");
+            tracing::warn!(dropped, "dropped renewal requests: the queue is full");
         }
     }
 

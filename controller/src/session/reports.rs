@@ -134,7 +134,7 @@ pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
         let status = event.state.status();
         // Do not log late reports of termination, of which an overload causes hundreds of thousands.
         if *outcome != ReportOutcome::Ended || status < BackendStatus::Terminating {
-            tracing::warn!(backend = %event.backend_id, %status, ?outcome, "a report of a backend that must not run");
+            tracing::warn!(backend = %event.backend_id, %status, ?outcome, "the drone reported a backend that must not run");
         }
         if outcome.is_foreign() && status != BackendStatus::Terminated {
             answers.unheld.push(event.backend_id.clone());

@@ -66,6 +66,6 @@ pub async fn ring(app: &App) {
         Ok::<_, Failure>(())
     };
     if let Err(error) = ring.await {
-        tracing::debug!(%error, "alarms were not rung, and stay due");
+        tracing::debug!(%error, "failed to ring alarms; they stay due");
     }
 }

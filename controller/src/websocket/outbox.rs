@@ -41,7 +41,7 @@ impl Outbox {
     /// Queues a message. Fails if [`WAITING_MAX`] messages are already queued.
     pub fn push(&mut self, message: Message) -> Result<(), End> {
         if self.waiting.len() >= WAITING_MAX {
-            tracing::warn!(waiting = self.waiting.len(), "the other side takes less than it asks for");
+            tracing::warn!(waiting = self.waiting.len(), "closing the WebSocket: its send queue is full");
             return Err(End::Gone);
         }
         self.waiting_bytes += bytes_of(&message);

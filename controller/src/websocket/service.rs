@@ -70,7 +70,7 @@ pub async fn run<S: Service>(
                     Err(Unread::Garbled(why)) => {
                         ignored += 1;
                         if ignored.is_power_of_two() {
-                            tracing::warn!(ignored, why, "messages that can't be read are ignored");
+                            tracing::warn!(ignored, why, "ignoring unparsable WebSocket messages");
                         }
                         Ok(())
                     }

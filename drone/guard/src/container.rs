@@ -329,13 +329,13 @@ impl ContainerGuard {
             Phase::Running(init) => {
                 // Signal every process: a shell as init ignores SIGTERM and does not forward it.
                 if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
-                    log_line(&format!("cannot look for all processes that are to end: {e}"));
+                    log_line(&format!("cannot scan for the processes to terminate: {e}"));
                 }
                 // `docker-init` would forward a second SIGTERM, which makes many programs skip their
                 // clean-up. It gets signal 0, which only checks the permission to signal it.
                 let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
-                    log_line(&format!("SIGTERM is left to the engine: {e}"));
+                    log_line(&format!("cannot signal init, so the engine sends SIGTERM: {e}"));
                     self.term_by_engine = true;
                     self.request_at = i64::MIN;
                 }

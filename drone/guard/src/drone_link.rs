@@ -72,7 +72,7 @@ pub(super) fn report(report: &Report) {
         && let Some(dir) = &told.dir
         && let Err(e) = write_outcome(dir, &told.reports)
     {
-        log_line(&format!("the outcome is not written: {e}"));
+        log_line(&format!("cannot write the outcome file: {e}"));
     }
 }
 
@@ -235,7 +235,7 @@ impl Input {
         };
         match listen() {
             Ok(listener) => self.listener = Some(listener),
-            Err(e) => log_line(&format!("no socket for later drones: {e}")),
+            Err(e) => log_line(&format!("cannot bind the adoption socket: {e}")),
         }
     }
 

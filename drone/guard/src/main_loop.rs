@@ -246,7 +246,7 @@ impl Guard {
                 kill_all(&self.container, self.backend);
             } else if self.backend.is_none() {
                 self.looks_fail = end_if_alone(&self.container)
-                    .inspect_err(|e| log_line(&format!("cannot look for what is left: {e}")))
+                    .inspect_err(|e| log_line(&format!("cannot scan for leftover processes: {e}")))
                     .is_err();
             }
             self.serve_commands();

@@ -128,7 +128,7 @@ pub(crate) fn tree(problem: String, deadline: &SharedDeadline) -> Container {
     // Scan only while the guard is alive: afterwards its PID may be reused.
     let look = || Ok(Pid::parent() == guard && kill_descendants(guard, Some(Pid::this()))?);
     let watchdog = watchdog::start(c"holdfast-watch", deadline, || Hunt::run(look))
-        .inspect_err(|e| log_line(&format!("no watchdog, so that the deadline is the guard's alone: {e}")));
+        .inspect_err(|e| log_line(&format!("no watchdog, so only the guard enforces the deadline: {e}")));
     Container::Tree { problem, watchdog: watchdog.ok() }
 }
 
@@ -256,13 +256,13 @@ pub fn term_all(container: &Container, backend: Option<Pid>) {
         }
         Container::Group { group, .. } => {
             if let Err(e) = group.term() {
-                log_line(&format!("cannot look for the command's processes; asking its group to end: {e}"));
+                log_line(&format!("cannot scan the command's processes; sending its group SIGTERM: {e}"));
                 let _ = term_main();
             }
         }
         Container::Tree { watchdog, .. } => {
             if let Err(e) = term_descendants(*watchdog) {
-                log_line(&format!("cannot look for the backend's processes; asking its group to end: {e}"));
+                log_line(&format!("cannot scan the backend's processes; sending its group SIGTERM: {e}"));
                 let _ = term_main();
             }
         }
@@ -329,7 +329,7 @@ pub fn kill_all(container: &Container, backend: Option<Pid>) {
                     let _ = kill(*watchdog, Signal::SIGKILL);
                 }
                 (Ok(_), _) => {}
-                (Err(e), _) => log_line(&format!("cannot look for what is left: {e}")),
+                (Err(e), _) => log_line(&format!("cannot scan for leftover processes: {e}")),
             }
         }
     }

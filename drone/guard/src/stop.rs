@@ -50,7 +50,7 @@ impl StopSocket {
         let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
         bind(dir, SOCKET)
             .and_then(|stops| Ok(Self { stops, queries: bind(dir, FREEZER_SOCKET)? }))
-            .inspect_err(|e| log_line(&format!("no socket for stops: {e}")))
+            .inspect_err(|e| log_line(&format!("cannot bind the stop socket: {e}")))
             .ok()
     }
 
@@ -65,7 +65,7 @@ impl StopSocket {
             }
         };
         if let Err(e) = std::thread::Builder::new().name("stops".to_owned()).spawn(serve) {
-            log_line(&format!("no thread for stops: {e}"));
+            log_line(&format!("cannot start the stop socket's thread: {e}"));
         }
     }
 

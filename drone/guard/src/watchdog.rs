@@ -91,7 +91,7 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
         }
         let path = format!("/containers/{}?force=true&v=true", target.id);
         if let Err(e) = engine::ask(&target.engine, "DELETE", &path, ENGINE_MS_MAX) {
-            log_line(&format!("the watchdog asks for the container's removal: {e}"));
+            log_line(&format!("the watchdog cannot remove the container: {e}"));
         }
         std::thread::sleep(REMOVE_INTERVAL);
     }
@@ -103,7 +103,7 @@ fn says_running(target: &ContainerTarget) -> bool {
     match engine::ask(&target.engine, "GET", &path, ENGINE_MS_MAX) {
         Ok(answer) => answer.is_success() && engine::is_running(&answer),
         Err(e) => {
-            log_line(&format!("the watchdog asks whether the container runs: {e}"));
+            log_line(&format!("the watchdog cannot inspect the container: {e}"));
             false
         }
     }

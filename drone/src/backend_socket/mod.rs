@@ -141,7 +141,10 @@ impl BackendSocket {
         match spawn_blocking(move || paths::create(&dir, reach)).await? {
             Ok(bound) => Ok(Some(bound)),
             Err(e) if self.options.allow.is_empty() => {
-                warn!(backend = self.backend, "it starts without {ENV_SOCKET}, which cannot be created: {e}");
+                warn!(
+                    backend = self.backend,
+                    "cannot create {ENV_SOCKET}; the backend starts without it: {e}"
+                );
                 Ok(None)
             }
             Err(e) => Err(io::Error::other(format!("cannot create {ENV_SOCKET}, which `allow` needs: {e}"))),
@@ -164,7 +167,7 @@ impl BackendSocket {
                     Ok(listener) => return socket.serve(listener, members),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => return,
                     Err(e) if attempt == 0 => {
-                        warn!(backend = socket.backend, "cannot bind its socket: {e}; trying again");
+                        warn!(backend = socket.backend, "cannot bind the backend socket: {e}; retrying");
                     }
                     Err(_) => {}
                 }

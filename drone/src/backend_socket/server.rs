@@ -79,7 +79,7 @@ pub(super) async fn accept_forever(
     let listener = match UnixListener::from_std(listener) {
         Ok(listener) => listener,
         Err(e) => {
-            warn!(backend = socket.backend, "cannot serve its socket: {e}");
+            warn!(backend = socket.backend, "cannot serve the backend socket: {e}");
             return;
         }
     };

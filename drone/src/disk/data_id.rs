@@ -116,7 +116,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
     if before.as_ref() != Some(&stored)
         && let Err(e) = small_files::replace(dir, FILE, &serde_json::to_vec(&stored)?)
     {
-        warn!("the data id, or this boot beside it, is not durable: {e}");
+        warn!("cannot persist the data id and the boot id: {e}");
     }
     Ok(stored.data_id)
 }

@@ -73,7 +73,7 @@ impl EventLoop {
         let work = move |dirs: BackendsDir| {
             let noted = dirs.note_end(&backend, &note);
             if let Err(e) = &noted {
-                warn!(backend, "its end cannot be made durable: {e}");
+                warn!(backend, "cannot write the backend's end note: {e}");
             }
             Event::Learned(Input::EndNoted { backend, kind: noted.is_ok().then_some(note.kind) })
         };
@@ -91,7 +91,7 @@ impl EventLoop {
             let judged = match dirs.look(&backend) {
                 Ok(found) => Some(Box::new(judge(&backend, &found, &boot))),
                 Err(e) => {
-                    warn!(backend, "its directory cannot be read: {e}; trying again");
+                    warn!(backend, "cannot read the backend's directory: {e}; trying again");
                     None
                 }
             };

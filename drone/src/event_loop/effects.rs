@@ -29,7 +29,10 @@ impl EventLoop {
                 let archiver = self.archiver.clone();
                 let work = move |dirs: BackendsDir| {
                     if let Err(e) = dirs.forget_backend(&backend) {
-                        warn!(backend, "its journal is not removed, so its end will be reported again: {e}");
+                        warn!(
+                            backend,
+                            "cannot retire the journal, so the backend's end is reported again: {e}"
+                        );
                     }
                     // If the queue is full, the output archiver finds the backend in its next periodic scan.
                     let _ = archiver.try_send(backend);
@@ -75,7 +78,7 @@ impl EventLoop {
         let may_be_lost = matches!(message, MessageFromDrone::BackendMetrics(_));
         if session.try_send(message).is_err() && !may_be_lost {
             // Drop the sender to end the session. The agent resends everything in the next session.
-            debug!("no room in the session");
+            debug!("closing the session: its send queue is full or closed");
             self.session = None;
         }
     }

@@ -133,7 +133,7 @@ impl EventLoop {
             incarnation: incarnation.to_owned(),
             boot_id: boot.id.clone(),
             cluster_id: data_dir.cluster_id().unwrap_or_else(|e| {
-                warn!("the cluster's id is taken for unknown: {e}");
+                warn!("cannot read the cluster id, so it counts as unknown: {e}");
                 None
             }),
             found: dirs.names().map_err(EventLoopError::List)?,

@@ -54,7 +54,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
         }
         match &result {
             Ok(()) if failed_until.is_some() => {
-                info!(namespace, key, "its files no longer wait to be saved")
+                info!(namespace, key, "the key's files no longer wait to be saved")
             }
             Ok(()) => {}
             Err(failure) if failure.is_save_problem() || matches!(failure, Failure::Refused(_)) => {
@@ -62,7 +62,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
                     warn!(namespace, key, "cannot save or check its files, and will try again: {failure}");
                 }
             }
-            Err(failure) => debug!(namespace, key, "its files have to wait: {failure}"),
+            Err(failure) => debug!(namespace, key, "final save postponed: {failure}"),
         }
         {
             let mut tasks = slot.tasks.lock();
@@ -96,7 +96,7 @@ pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig
     if !is_behind || keeper.health.usable().is_err() {
         return;
     }
-    info!(key.namespace, key = key.name, "its start waits for a save, since restarts keep interrupting that");
+    info!(key.namespace, key = key.name, "start delayed for a save that restarts keep interrupting");
     // Probe the store meanwhile: a probe detects an unresponsive store much sooner than a large upload.
     let store_fails = async {
         loop {

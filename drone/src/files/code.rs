@@ -49,7 +49,7 @@ fn start_download(keeper: Arc<FilesKeeper>, code: Code) -> CodeDownload {
         let result = download(&keeper, &code, &reported).await.map_err(|failure| explain(&failure));
         if let Err(problem) = &result {
             keeper.counters.download_failures.inc();
-            warn!(template = code.template, save = %code.save.id, "cannot fetch its code: {problem}");
+            warn!(template = code.template, save = %code.save.id, "cannot fetch code: {problem}");
         }
         keeper.code_downloads.lock().remove(&code);
         result
@@ -94,7 +94,7 @@ async fn download(keeper: &FilesKeeper, code: &Code, progress: &Progress) -> Res
     })
     .await?;
     keeper.counters.downloads.inc();
-    info!(template = code.template, save = %code.save.id, "fetched its code");
+    info!(template = code.template, save = %code.save.id, "fetched template code");
     Ok(tree)
 }
 

@@ -23,7 +23,7 @@ pub(super) async fn drop_deleted(keeper: &FilesKeeper, only: Option<&KeyConfig>)
             info!(
                 key.namespace,
                 key = key.name,
-                "its files were deleted, so the copy that was set aside goes too"
+                "discarding a set-aside working copy: the key's files were deleted"
             );
             let copies = Arc::clone(&keeper.copies);
             blocking(move || copies.discard(&dir)).await?;

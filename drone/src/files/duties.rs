@@ -233,7 +233,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
                     warn!(
                         namespace = key.namespace,
                         key = key.name,
-                        "its old saves are kept for now: {failure}"
+                        "garbage collection of the key's old saves postponed: {failure}"
                     );
                     Some(POSTPONED_MS)
                 }

@@ -56,10 +56,7 @@ impl BackendWatch {
         let note = worker.permit.slot.note().filter(|note| note.backend == self.backend)?;
         let usage = UsageWatch::begin(&self.keeper.room, &worker.permit.slot, note.limits).await;
         let exclude = worker.permit.on_disk(exclusions::read).await.unwrap_or_else(|e| {
-            warn!(
-                backend = self.backend,
-                "its saves leave nothing out, since its `exclude` cannot be read: {e}"
-            );
+            warn!(backend = self.backend, "cannot read the key's `exclude`, so saves include all files: {e}");
             Exclude::default()
         });
         let files = LiveFiles::unsaved(&worker.permit.slot.dir.join(DATA), exclude, &self.keeper.inotify);

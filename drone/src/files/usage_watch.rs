@@ -70,7 +70,7 @@ impl UsageWatch {
         let dir = self.slot.dir.join(DATA);
         let measured = blocking(move || Ok((Instant::now(), holdfast_files::measure(&dir)?))).await;
         let Ok((began, used)) =
-            measured.inspect_err(|e| debug!(key = self.slot.key.name, "not measured: {e}"))
+            measured.inspect_err(|e| debug!(key = self.slot.key.name, "cannot measure disk usage: {e}"))
         else {
             return sleep(FAILURE_PAUSE).await;
         };
@@ -87,7 +87,7 @@ impl UsageWatch {
 
     pub(super) fn stop(&self, why: String) {
         if !self.is_stopped() {
-            warn!(self.slot.key.namespace, key = self.slot.key.name, "its backend is killed: {why}");
+            warn!(self.slot.key.namespace, key = self.slot.key.name, "killing the backend: {why}");
             self.verdict.send_replace(Some(why));
         }
     }

@@ -161,7 +161,7 @@ impl KeyWorker {
             info!(
                 slot.key.namespace,
                 key = slot.key.name,
-                "after the reboot its files equal their last save"
+                "the working copy equals its last save after the reboot"
             );
         }
         Ok(())

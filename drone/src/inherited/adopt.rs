@@ -97,7 +97,7 @@ pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
     loop {
         match connect(dirs, backend).await {
             Ok(link) => return Some(link),
-            Err(e) => debug!(backend, "its guard does not greet: {e}"),
+            Err(e) => debug!(backend, "no greeting from the guard: {e}"),
         }
         let looked_at = dirs.clone();
         let id = backend.to_owned();

@@ -34,7 +34,7 @@ impl Survivors {
                 }
                 Ok(None) => {}
                 Err(e) => {
-                    warn!(backend, "cannot tell whether it is isolated, so it may lose its network: {e}")
+                    warn!(backend, "cannot tell if the backend is isolated; it may lose its network: {e}")
                 }
             }
         }

@@ -84,7 +84,7 @@ impl Archiver {
 
     async fn archive_backend(&mut self, backend: &str) {
         if let Err(e) = self.copy(backend).await {
-            warn!(backend, "its output is not archived yet: {e}");
+            warn!(backend, "cannot archive the backend's output yet: {e}");
         }
         if self.added_bytes > self.dirs.archive_bytes_max() / 16 {
             self.prune().await;

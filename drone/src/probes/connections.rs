@@ -146,7 +146,7 @@ fn scan(pid: Option<i32>, ports: impl Iterator<Item = u16>) -> io::Result<HashMa
     let net = net_of(pid);
     let diag = LazyCell::new(|| {
         SocketDiag::open(pid)
-            .inspect_err(|error| debug!("cannot see what is sent in {}: {error}", net.display()))
+            .inspect_err(|error| debug!("cannot open sock_diag in {}: {error}", net.display()))
             .ok()
     });
     let bytes_acked = |line: &str| {

@@ -20,7 +20,7 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
     let id = backend.to_owned();
     let evidence =
         spawn_blocking(move || evidence(&read_dirs, &id)).await.map_err(io::Error::other).flatten();
-    let evidence = evidence.inspect_err(|e| warn!(backend, "its directory cannot be read: {e}"));
+    let evidence = evidence.inspect_err(|e| warn!(backend, "cannot read the backend's files: {e}"));
     match evidence.unwrap_or_default().proof() {
         Proof::InitExited => {
             // Wait for the kernel: an init releases the lock just before its namespace is killed, and a scan

@@ -40,7 +40,7 @@ impl Supervised {
             if survives(async { task(inner.as_ref()).await }).await.is_some() {
                 return;
             }
-            error!(backend = id, "the task that watches it has panicked: ending it");
+            error!(backend = id, "the supervisor task panicked: killing the backend");
             let left = loop {
                 match survives(async { inner.end_left(id.clone()).await }).await {
                     Some(left) => break left,

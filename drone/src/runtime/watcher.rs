@@ -76,7 +76,7 @@ impl Watcher<'_> {
                 is_newer = false;
                 match line(&told.update(self.clock)) {
                     Ok(bytes) => unsent = bytes,
-                    Err(e) => warn!(backend = self.backend, "an update that is no JSON: {e}"),
+                    Err(e) => warn!(backend = self.backend, "cannot serialize a guard update: {e}"),
                 }
             }
             let is_killing = told.end == Some(TerminationKind::Hard);
@@ -120,7 +120,7 @@ impl Watcher<'_> {
             }
         }
         if !said.gone {
-            warn!(backend = self.backend, "the guard has died: ending what is left of the backend");
+            warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
             // Kill the guard, which may only be stopped or have closed its output, so that it starts nothing.
             self.kill(&process);
         } else {

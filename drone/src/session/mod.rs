@@ -451,7 +451,7 @@ impl Session {
                 }
                 // Skip a newer controller's unknown message. The error's text may quote a secret.
                 Err(e) => warn!(
-                    "a message that is not understood: {:?} error at column {}",
+                    "cannot parse a controller's message: {:?} error at column {}",
                     e.classify(),
                     e.column()
                 ),

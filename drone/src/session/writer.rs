@@ -135,7 +135,7 @@ impl Backlog {
         let lane = bulk_bytes.map_or(Lane::FIRST, Lane::of_size);
         match bulk::encode(message) {
             Ok(bytes) => self.queue.push(Outgoing { bytes, lane, ..Outgoing::default() }),
-            Err(error) => warn!("a message that is no JSON: {error}"),
+            Err(error) => warn!("cannot serialize a message to the controller: {error}"),
         }
     }
 

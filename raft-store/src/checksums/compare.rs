@@ -301,7 +301,7 @@ async fn record(replica: &Replica) -> Result<(), StateError> {
     };
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     if let Err(refusal) = replica.write_entry(bytes, None, RECORD_DEADLINE).await {
-        tracing::debug!(?refusal, "the split was not recorded; the next look tries again");
+        tracing::debug!(?refusal, "failed to record the checksum split; retrying at the next poll");
     }
     Ok(())
 }
@@ -367,7 +367,7 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
         let marked = tokio::time::timeout(MARK_DEADLINE, marked).await.map_err(std::io::Error::other);
         let marked = marked.and_then(|done| done.map_err(std::io::Error::other)?);
         if let Err(error) = marked {
-            tracing::error!(%error, "the mark that keeps this replica stopped can't be written");
+            tracing::error!(%error, "failed to write the stop marker of this diverged replica");
         }
     };
     let lead_away = async {

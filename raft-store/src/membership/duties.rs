@@ -182,7 +182,7 @@ async fn lead(replica: &Replica) {
     });
     let Some(change) = step.change() else { return };
     if let Err(error) = write(replica, change, *metrics.membership_config.log_id()).await {
-        tracing::debug!(%error, ?step, "the membership was not changed; the leader looks again");
+        tracing::debug!(%error, ?step, "an automatic membership change failed; the leader will retry");
     }
 }
 

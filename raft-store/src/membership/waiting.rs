@@ -197,7 +197,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection can't be accepted");
+                tracing::warn!(%error, "failed to accept a peer while waiting to join");
                 // Back off, since the process may be out of file descriptors.
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -227,7 +227,7 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
     if let Opening::Bind(Bind { naming, .. }) = &greeting.content
         && let Err(refusal) = check_coordinator(frames.get_ref().certificate(), naming)
     {
-        tracing::warn!(%from, %refusal, "refused the name that another process gives to this one");
+        tracing::warn!(%from, %refusal, "refused a member id: the init's certificate check failed");
         return reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal))).await;
     }
     let answer = match greeting.content {

@@ -127,12 +127,12 @@ fn begin_at(dir: &Path, files: &[(String, u64)], file: u64, offset: u64, crc: u3
     match checksum_before(dir, files, number, offset) {
         Ok(own) if own == crc && number <= files.len() => {
             if file > 0 || offset > 0 {
-                tracing::info!(file, offset, "a snapshot's transfer continues where it stopped");
+                tracing::info!(file, offset, "resuming an interrupted snapshot transfer");
             }
             SnapshotBegin { file, offset }
         }
         _ => {
-            tracing::warn!("what a peer has of a snapshot differs from it; beginning again");
+            tracing::warn!("restarting the snapshot transfer: the peer's partial copy differs");
             SnapshotBegin { file: 0, offset: 0 }
         }
     }

@@ -32,7 +32,7 @@ pub(crate) fn may_wait_for_disk() {
 #[cold]
 fn report(place: &Location<'_>) {
     if DISK_WAITS.lock().insert(place.to_string()) {
-        tracing::error!(%place, backtrace = %Backtrace::capture(), "the raft thread may wait for a disk here");
+        tracing::error!(%place, backtrace = %Backtrace::capture(), "possible blocking disk IO on the raft thread");
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn without_waiting(work: impl FnOnce() + Send + 'static) {
         return work();
     }
     if let Err(error) = std::thread::Builder::new().name("raft-aside".into()).spawn(work) {
-        tracing::warn!(%error, "a thread can't be started");
+        tracing::warn!(%error, "failed to start a thread for disk work");
     }
 }
 

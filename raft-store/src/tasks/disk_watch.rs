@@ -36,7 +36,7 @@ pub fn start(replica: &Arc<Replica>) -> io::Result<Background> {
         loop {
             let asked = free_bytes(&dir).map(|free| fitness.set_free_bytes(free));
             if was_known && let Err(error) = &asked {
-                tracing::warn!(%error, dir = %dir.display(), "free space is not known");
+                tracing::warn!(%error, dir = %dir.display(), "failed to read the free disk space");
             }
             was_known = asked.is_ok();
             let Some(replica) = weak.upgrade() else { return };

@@ -213,7 +213,7 @@ async fn propose(replica: &Arc<Replica>, command: Command, anchor_ms: Option<u64
         Err(refusal) => {
             tracing::debug!(
                 ?refusal,
-                "a proposal of the leader has no answer; what is still due is proposed again"
+                "a periodic proposal of the leader failed; retrying if it is still due"
             );
             false
         }

@@ -45,7 +45,7 @@ fn scrub(weak: &Weak<Replica>, ended: &Ended) -> Option<()> {
     }
     let replica = weak.upgrade()?;
     match found {
-        Ok(()) => tracing::info!(seconds = began.elapsed().as_secs(), "every checksum on disk is right"),
+        Ok(()) => tracing::info!(seconds = began.elapsed().as_secs(), "scrub finished: no corruption"),
         Err(why) => replica.life.fail(why),
     }
     Some(())

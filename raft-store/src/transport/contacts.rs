@@ -101,7 +101,7 @@ impl Contacts {
         };
         // Log only the first refusal, because the numbers in its text keep changing.
         if refusals.insert(id, format!("it does not accept a snapshot: {why:.1024}")).is_none() {
-            tracing::error!(member = id, %why, "a member takes no snapshot");
+            tracing::error!(member = id, %why, "a member refuses the leader's snapshot");
         }
     }
 

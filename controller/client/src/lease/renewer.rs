@@ -169,7 +169,7 @@ impl Renewer {
                 Ok(())
             }
             Err(error) if is_transient(&error) => {
-                tracing::debug!(key, locks, %error, "renewing a lease again");
+                tracing::debug!(key, locks, %error, "retrying a lease renewal");
                 Err(error)
             }
             Err(error) => {

@@ -50,7 +50,7 @@ impl Responder {
             self.proxy.connections.spawn(async move {
                 tokio::select! {
                     served = serving => if let Err(error) = served {
-                        tracing::debug!(%peer, %error, "a connection has ended");
+                        tracing::debug!(%peer, %error, "an ACME challenge connection failed");
                     },
                     () = sleep(CONNECTION_TIMEOUT) => {}
                     () = proxy.wind_down.after(proxy.limits.linger) => {}

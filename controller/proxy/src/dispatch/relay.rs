@@ -71,7 +71,7 @@ impl Relay {
         let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
-                tracing::info!(id = ?record.id, backend = in_use.backend.id, "changed the protocol unasked");
+                tracing::info!(id = ?record.id, backend = in_use.backend.id, "unrequested protocol upgrade");
                 return Err(Own::Invalid);
             };
             let mut gate = if waits { new_gate(proxy, route) } else { None };

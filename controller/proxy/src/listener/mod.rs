@@ -98,7 +98,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
         let opening = proxy.wind_down.track_connection();
         proxy.connections.spawn(closable(async move {
             if let Err(error) = serve_connection(shared, stream, origin, opening).await {
-                tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
+                tracing::debug!(peer = %origin.peer, %error, "a client connection failed");
             }
         }));
     }

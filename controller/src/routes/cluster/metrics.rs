@@ -358,7 +358,7 @@ async fn state_counts(app: &App) -> Option<StateCounts> {
     match tokio::time::timeout(STATE_DEADLINE, read).await {
         Ok(Ok(Ok(counts))) => Some(counts),
         Ok(Ok(Err(error))) => {
-            tracing::warn!(%error, "metrics lack the counts of the state");
+            tracing::warn!(%error, "failed to read the state's counts for metrics");
             None
         }
         Ok(Err(_)) | Err(_) => None,

@@ -86,7 +86,7 @@ impl Agent {
 
     pub(super) fn time_out_drains(&mut self, now: i64) {
         while let Some(id) = self.drains.timeouts.pop_due(now) {
-            info!(backend = id, "its connections were not seen to close within drain_seconds");
+            info!(backend = id, "drain timed out: connections may still be open after drain_seconds");
             self.finish_drain(&id, now);
         }
     }

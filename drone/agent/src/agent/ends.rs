@@ -81,7 +81,7 @@ impl Agent {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.noted.writing = false;
         let Some(kind) = kind else {
-            warn!(backend = id, "its end is not durable, so it is not acknowledged before it is carried out");
+            warn!(backend = id, "cannot persist the termination: acknowledging it once it is carried out");
             if self.stopping.is_some() {
                 // Notify the guard now, since no controller would resend this termination to the next drone.
                 self.finish_drain(id, now);

@@ -46,7 +46,7 @@ impl Agent {
             DirVerdict::Guarded(record) => {
                 let address = record.address;
                 self.know(id, &record, now);
-                info!(backend = id, key = record.key.name, token = record.token, "left by an earlier drone");
+                info!(backend = id, key = record.key.name, token = record.token, "found inherited backend");
                 if let Some(backend) = self.backends.get_mut(id) {
                     backend.phase = Phase::Connecting;
                     backend.address = Some(address);
@@ -66,13 +66,13 @@ impl Agent {
                 self.ended(id, vec![Observation::Lost], now);
             }
             DirVerdict::Unguarded(record) => {
-                warn!(backend = id, "no guard holds its directory: ending what can be found of it");
+                warn!(backend = id, "the backend has no guard: killing its leftover processes");
                 self.know(id, &record, now);
                 self.delay_spawns(id, &record);
                 self.end_left(id);
             }
             DirVerdict::Damaged(damage) => {
-                warn!(backend = id, "its journal cannot be used: {damage}; ending whatever is left of it");
+                warn!(backend = id, "unusable backend journal: {damage}; killing its leftover processes");
                 self.end_left(id);
             }
             DirVerdict::Elsewhere(record) => self.is_elsewhere(id, &record, now),
@@ -209,11 +209,11 @@ impl Agent {
             Phase::Unread => self.effects.push(Effect::Look { backend: id.to_owned() }),
             Phase::Preparing { spawn, .. } => self.effects.push(Effect::Create(spawn.clone())),
             Phase::Connecting => {
-                warn!(backend = id, "its guard does not greet: ending both");
+                warn!(backend = id, "the guard's greeting timed out: killing guard and backend");
                 self.end_left(id);
             }
             Phase::Unreported => {
-                info!(backend = id, "forgotten: its key has expired by now");
+                info!(backend = id, "dropping an unreported backend: its key has expired");
                 self.remove_backend(id);
                 self.admission.adopted(id, now);
                 self.admission.finished(id);

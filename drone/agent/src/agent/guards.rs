@@ -43,7 +43,7 @@ impl Agent {
         if now < at {
             return self.timers.set(&id.to_owned(), Some(at));
         }
-        warn!(backend = id, "its guard does not answer: ending both");
+        warn!(backend = id, "the guard is unresponsive: killing guard and backend");
         let (kind, reason) = (TerminationKind::Hard, TerminationReason::KeyExpired);
         self.end(id, End { kind, reason, kill_at: now }, now);
     }

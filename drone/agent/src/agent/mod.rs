@@ -345,9 +345,7 @@ impl Agent {
         }
         let late = now >= stopping.leave_at;
         if late {
-            error!(
-                "leaves without having ended and reported everything; guards that are left keep their deadlines"
-            );
+            error!("shutdown timed out with backends running or unreported; their guards keep the deadlines");
         }
         late
     }

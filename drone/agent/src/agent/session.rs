@@ -117,7 +117,7 @@ impl Agent {
             self.cluster.known = self.cluster.keeping.take();
             self.compare_clusters(now);
         } else {
-            warn!("the cluster's id is not durable: nothing is started before it is");
+            warn!("cannot persist the cluster id: no backend starts until it is stored");
             self.cluster.keep_again_at = Some(now.saturating_add(super::RETRY_MS));
         }
     }
@@ -129,7 +129,7 @@ impl Agent {
             return;
         };
         if left > 0 {
-            warn!(left, "backends of the old cluster do not end");
+            warn!(left, "timed out waiting for the old cluster's backends to end");
         }
         let over = self.backends.iter().filter(|(_, backend)| matches!(backend.phase, Phase::Over));
         let over: Vec<String> = over.map(|(id, _)| id.clone()).collect();
@@ -203,7 +203,7 @@ impl Agent {
                 if idle_as_of
                     .is_some_and(|notice| self.activity.was_used_since(&backend_id, notice, now)) =>
             {
-                debug!(backend = backend_id, "it is not ended as idle: it was used since");
+                debug!(backend = backend_id, "idle termination skipped: the backend was used since");
                 self.acknowledge(action_id);
             }
             Action::Terminate { kind, reason } => {
@@ -233,11 +233,11 @@ impl Agent {
                             self.set_desired(&id, desired);
                         }
                     }
-                    Renewal::Malformed => warn!(backend = id, "renewed with deadlines that cannot be ours"),
-                    other => debug!(backend = id, ?other, "the answer to a renewal does not count"),
+                    Renewal::Malformed => warn!(backend = id, "ignoring a renewal with invalid deadlines"),
+                    other => debug!(backend = id, ?other, "ignoring a late or stale renewal"),
                 }
             } else if let Some(refusal) = refused {
-                warn!(backend = id, ?refusal, "its key is not renewed");
+                warn!(backend = id, ?refusal, "key renewal refused");
                 if let Some(Duty::HardTerminate { backend, reason }) = self.keeper.refused(&id, refusal) {
                     let end = super::End { kind: TerminationKind::Hard, reason, kill_at: now };
                     self.end(&backend, end, now);

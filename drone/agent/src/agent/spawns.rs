@@ -30,7 +30,7 @@ impl Agent {
     pub(super) fn spawn(&mut self, action_id: String, id: &str, request: Request, now: i64) {
         let Request { executable, key, static_token, incarnation } = request;
         if incarnation.as_ref() != Some(&self.incarnation) {
-            debug!(backend = id, incarnation, "a spawn that does not name this incarnation is void");
+            debug!(backend = id, incarnation, "spawn ignored: it does not name this incarnation");
             return;
         }
         if let Some(backend) = self.backends.get_mut(id) {
@@ -54,20 +54,20 @@ impl Agent {
         }
         if self.stopping.is_some() {
             // Ignore the spawn: the next drone would not remember a refusal. It is resent or expires.
-            debug!(backend = id, "not taken: this drone is stopping");
+            debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
         if self.reload.as_ref().is_some_and(|reload| reload.defers(key.deadlines.soft_terminate_at, now)) {
-            debug!(backend = id, "not taken: this drone is about to reload");
+            debug!(backend = id, "spawn deferred: this drone is about to reload");
             return;
         }
         let key_name = (key.key.namespace.clone(), key.key.name.clone());
         if self.delaying.contains(&key_name) {
-            debug!(backend = id, "waits for an earlier backend of its key");
+            debug!(backend = id, "spawn deferred: its key has an earlier backend");
             return;
         }
         if self.backends.len() >= KNOWN_MAX {
-            warn!(backend = id, "not taken: the ends of too many backends are not acknowledged");
+            warn!(backend = id, "spawn deferred: too many backends' ends are unacknowledged");
             return;
         }
         let own_lease = RunOptions::lease_of(&executable);
@@ -78,12 +78,12 @@ impl Agent {
             Verdict::NotOurTime => {
                 warn!(
                     backend = id,
-                    "not started and not reported: its deadlines are not of this process's time; its key expires"
+                    "spawn dropped without a report: its deadlines don't fit this drone's clock; its key expires"
                 );
                 return self.acknowledge(action_id);
             }
             Verdict::Full => {
-                warn!(backend = id, "not taken: this drone has {BACKENDS_MAX} backends");
+                warn!(backend = id, "spawn deferred: this drone has {BACKENDS_MAX} backends");
                 return;
             }
             Verdict::TooLate => {
@@ -109,7 +109,7 @@ impl Agent {
             Err(_) if self.guarded_at_start.contains(id) => {
                 warn!(
                     backend = id,
-                    "not started and not reported: an earlier drone has started it; its key expires"
+                    "spawn dropped without a report: an earlier drone started the backend; its key expires"
                 );
                 return self.acknowledge(action_id);
             }
@@ -198,11 +198,11 @@ impl Agent {
                 let latest = now.saturating_add(CREATE_MS_MAX).min(spawn.deadlines.soft_terminate_at);
                 let give_up_at = *give_up_at.get_or_insert(latest);
                 if now < give_up_at && backend.end.is_none() && !left {
-                    warn!(backend = id, "it cannot be made durable: {problem}; trying again");
+                    warn!(backend = id, "cannot persist the backend: {problem}; trying again");
                     self.timers.set(&id.to_owned(), Some(now.saturating_add(RETRY_MS).min(give_up_at)));
                     return;
                 }
-                warn!(backend = id, "not started: it cannot be made durable: {problem}");
+                warn!(backend = id, "not started: cannot persist the backend: {problem}");
                 // Reporting the failure frees the key early, and also acknowledges any termination request.
                 let reason = backend.end.map_or(TerminationReason::InternalError, |end| end.reason);
                 let token = spawn.token;
@@ -215,7 +215,7 @@ impl Agent {
             Err(CreateFailure::Exists) => {
                 warn!(
                     backend = id,
-                    "not started: it was taken on before, since its directory or its guard exists"
+                    "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
                 // Treat it as a known backend that has ended: its end was reported, or cannot be known.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
@@ -233,7 +233,7 @@ impl Agent {
         let mut changes = lifecycle.begin();
         let late = now >= spawn.deadlines.soft_terminate_at;
         if late && end.is_none() {
-            warn!(backend = id, "not started: its soft deadline passed before it was durable");
+            warn!(backend = id, "not started: the soft deadline passed while persisting the backend");
             lifecycle.learn(Observation::StartedTooLate);
         }
         if let Some(End { kind, reason, .. }) = end {

@@ -136,7 +136,7 @@ impl Saver {
             (PassPhase::Stop, _) => return None,
             // Ignore a failure to report the save's problem. The next save pass retries the report.
             (PassPhase::Report(_) | PassPhase::Reported, Err(failure)) => {
-                debug!(namespace = self.key.namespace, key = self.key.name, "not reported: {failure}");
+                debug!(namespace = self.key.namespace, key = self.key.name, "save report failed: {failure}");
                 (PassPhase::Wait, vec![])
             }
             (phase, outcome) => outcome
@@ -252,7 +252,7 @@ impl Saver {
                 copy.backlog = Backlog::default();
                 self.is_damaged = false;
                 if std::mem::take(&mut self.failures) > 1 {
-                    info!(namespace, key, "the files of its running backend are saved again");
+                    info!(namespace, key, "saves of the running backend's files work again");
                 }
                 return (PassPhase::Wait, effects);
             }
@@ -270,7 +270,7 @@ impl Saver {
             self.not_before = self.not_before.max(cooldown(AWAITED_COOLDOWN_FACTOR_MAX));
             self.due = cooldown(COOLDOWN_FACTOR_MAX);
         }
-        debug!(namespace, key, "a save of its running backend has failed: {failure}");
+        debug!(namespace, key, "failed to save the running backend's files: {failure}");
         self.failures = self.failures.saturating_add(1);
         // Warn only at the second failure, since the first may be caused by the backend's exit.
         if self.failures == 2 {

@@ -25,7 +25,10 @@ const IGNORED_SIGNALS: usize = 33;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Interruption {
     /// The caller has disconnected. As with ssh, this spares `nohup` and a terminal's background jobs.
-    HangUp { is_terminal: bool, is_input_cut: bool },
+    HangUp {
+        is_terminal: bool,
+        is_input_cut: bool,
+    },
     Kill,
 }
 

@@ -71,7 +71,7 @@ impl Commands {
             epoll.add(&listener, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
             Ok(Self { listener, epoll, pending: Vec::new(), running: BTreeMap::new(), slots: Arc::default() })
         };
-        listen().inspect_err(|e| log_line(&format!("no socket for commands: {e}"))).ok()
+        listen().inspect_err(|e| log_line(&format!("cannot bind the command socket: {e}"))).ok()
     }
 
     pub fn poll_fd(&self) -> RawFd {

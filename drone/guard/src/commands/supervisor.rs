@@ -72,7 +72,7 @@ impl Supervisor {
         let began = Instant::now();
         let started = match exec.wait_for_start() {
             Ok(started) => started,
-            Err(e) => return log_line(&format!("a command is not supervised: {e}")),
+            Err(e) => return log_line(&format!("cannot supervise a command: {e}")),
         };
         let leader = match if started.running { Leader::open(started.pid) } else { Ok(None) } {
             Ok(leader) => leader,
@@ -132,7 +132,7 @@ impl Supervisor {
         drop(channel);
         let hang_up = Interruption::HangUp { is_terminal, is_input_cut: input.is_some() };
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
-            log_line(&format!("a command may outlast its caller: {e}"));
+            log_line(&format!("cannot end a command whose caller is gone: {e}"));
         }
         // Drain pipes, but close a terminal at once to end nested shells. `nohup` jobs don't use it.
         if !is_terminal {

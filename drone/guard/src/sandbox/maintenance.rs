@@ -132,7 +132,7 @@ impl MountMaintenance {
             wait_for_change([&self.own, &self.of_machine], if is_complete { FOREVER } else { COOLDOWN_MS });
             let repaired = self.cover_etc().and(self.release_unmounted());
             if !has_failed && let Err(e) = &repaired {
-                log_line(&format!("the sandbox's mounts do not follow the machine's: {e}"));
+                log_line(&format!("cannot sync the sandbox's mounts with the host's: {e}"));
             }
             has_failed = repaired.is_err();
             wait_for_change([&self.own], COOLDOWN_MS);

@@ -34,7 +34,7 @@ pub enum EndError {
 pub(super) async fn end(engine: &Engine, id: &str, permit: &Path, seen: bool) {
     let by_engine = async {
         while let Err(e) = remove(engine, id).await {
-            warn!(container = id, "cannot remove it: {e}");
+            warn!(container = id, "cannot remove the container: {e}");
             sleep(REMOVE_INTERVAL).await;
         }
         std::future::pending::<()>().await;
@@ -50,7 +50,7 @@ pub(super) async fn end_and_remove(engine: &Engine, id: &str, permit: Option<&Pa
     // Ask the engine concurrently, since it can kill containers that this process may not signal.
     let (removed, ()) = tokio::join!(remove(engine, id), async {
         if timeout(REMOVE_MAX, kill(engine, id, permit, false)).await.is_err() {
-            warn!(container = id, "its processes do not end");
+            warn!(container = id, "timed out killing the container's processes");
         }
     });
     removed

@@ -143,7 +143,7 @@ pub(super) async fn start(
     if request.terminal.is_some() && !has_exited(&started) {
         match spawn_blocking(move || terminal::master_of(pid)).await? {
             Ok(master) => input = master,
-            Err(e) => debug!(container, "the keys for a terminal go through the engine: {e}"),
+            Err(e) => debug!(container, "no terminal master; input goes through the engine: {e}"),
         }
     }
     let input = guard.input(request.stdin.then_some(input))?;

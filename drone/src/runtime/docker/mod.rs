@@ -295,10 +295,7 @@ impl DockerRuntime {
                 Left::Nothing
             }
             None => {
-                warn!(
-                    backend = id,
-                    "its guard holds no container: this drone ran processes before; ending it"
-                );
+                warn!(backend = id, "killing an inherited process backend: this drone now runs containers");
                 let left = self.clone().end_all_left(id).await;
                 tell(&observations, Observation::Lost).await;
                 left
@@ -346,7 +343,7 @@ impl DockerRuntime {
         end_left(self.dirs.clone(), id.clone()).await;
         let by_engine = async {
             while let Err(e) = prune::end_backend(&self, &id).await {
-                warn!(backend = id, "its container may be left: {e}; trying again");
+                warn!(backend = id, "cannot remove the backend's container: {e}; trying again");
                 tokio::time::sleep(REACH_INTERVAL).await;
             }
         };

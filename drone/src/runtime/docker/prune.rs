@@ -98,7 +98,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         spawn_blocking(move || {
             for dir in dirs {
                 if let Err(e) = permit::forbid_copying(&dir) {
-                    warn!(dir = %dir.display(), "its container can be started again: {e}");
+                    warn!(dir = %dir.display(), "cannot prevent a container restart: {e}");
                 }
             }
         })
@@ -129,12 +129,12 @@ async fn carry_out(
             end::end_and_remove(engine, id, permit.as_deref()).await
         }
         PruneAction::Remove => {
-            info!(backend, container = id, "removing what has ended");
+            info!(backend, container = id, "removing an exited container");
             end::remove(engine, id).await
         }
     };
     if let Err(e) = &done {
-        warn!(backend, container = id, "cannot remove it: {e}");
+        warn!(backend, container = id, "cannot remove the container: {e}");
     }
     done
 }

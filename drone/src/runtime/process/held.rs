@@ -38,7 +38,7 @@ impl Contained {
             Err(e) if e.raw_os_error() == Some(libc::ESRCH) => Self::NamespaceGone,
             // Other errors (no descriptors, no memory, an old kernel) do not mean that the init is gone.
             Err(e) => {
-                warn!(init_pid, "no handle on a namespace's init: {e}");
+                warn!(init_pid, "cannot open a pidfd for a namespace's init: {e}");
                 Self::NamespaceByPid(init_pid)
             }
         }
@@ -89,7 +89,7 @@ impl Held for HeldProcesses<'_> {
                     AsyncFd::register_with_interest(fd, Interest::READABLE).map_err(Into::into)
                 });
                 // Without the pidfd, the only harm is that a stopped guard keeps the key held.
-                self.main = main.inspect_err(|e| debug!(backend, "its end is not seen: {e}")).ok();
+                self.main = main.inspect_err(|e| debug!(backend, "cannot watch the main process: {e}")).ok();
                 return self
                     .isolated_port
                     .map(|port| Observation::ConnectionsAt(ScanTarget { pid: Some(*pid), port }));

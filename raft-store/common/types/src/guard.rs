@@ -106,9 +106,7 @@ pub enum Report {
     /// The guard is killing all of the backend's processes.
     Killing,
     /// The main process failed after the OOM killer killed one of the backend's processes. Precedes `Exited`.
-    OutOfMemory {
-        limit_bytes: u64,
-    },
+    OutOfMemory { limit_bytes: u64 },
     /// The main process has ended.
     Exited {
         /// The exit code, or `None` if a signal ended the process.

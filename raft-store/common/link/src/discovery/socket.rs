@@ -217,7 +217,7 @@ pub fn frame(message: &impl Serialize) -> Option<Message> {
     match serde_json::to_string(message) {
         Ok(text) => Some(Message::text(text)),
         Err(error) => {
-            warn!("a message that is no JSON: {error}");
+            warn!("failed to serialize a message to JSON: {error}");
             None
         }
     }
