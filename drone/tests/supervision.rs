@@ -59,8 +59,8 @@ impl Runtime for Panicking {
         self.inner.exec(backend, request, streams)
     }
 
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        self.inner.end_left(id)
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        self.inner.kill_leftovers(id)
     }
 }
 

@@ -8,7 +8,7 @@
 //! are applied. The channel bounds its memory. A backup whose reader stalls is aborted, because its snapshot
 //! pins overwritten values on disk.
 
-use crate::data_dir::lock::lock_whole_dir;
+use crate::data_dir::lock::lock_usable_dir;
 use crate::data_dir::replay::{Replayed, replay};
 use crate::raft::types::{LogId, StoredMembership};
 use crate::state::bulk::{Frozen, is_position};
@@ -84,7 +84,7 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
     if !root.try_exists()? {
         return Err(io::Error::other("it is not a controller's data directory"));
     }
-    let _lock = lock_whole_dir(data_dir).map_err(|error| io::Error::other(error.to_string()))?;
+    let _lock = lock_usable_dir(data_dir).map_err(|error| io::Error::other(error.to_string()))?;
     StateHandle::open(&root, StateMemory::default())?.frozen(|frozen| {
         let (applied, membership) = frozen.applied().map_err(io::Error::other)?;
         let Replayed { txn, last, memberships, left_out } = replay(frozen, applied, &data_dir.join("log"));

@@ -17,7 +17,7 @@ use std::time::Duration;
 const CHANGE_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Raises the format level to `level` if this replica leads. Returns false if it already was at `level`.
-pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberError> {
+pub async fn raise_if_leader(replica: &Replica, level: u32) -> Result<bool, MemberError> {
     if let Some(why) = replica.stopped() {
         return Err(MemberError::Stopped(why));
     }

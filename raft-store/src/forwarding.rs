@@ -60,7 +60,7 @@ impl LeaderSearch {
 
 /// Refuses an acquisition early if checksums differ, even before the state records that. Format levels are
 /// not checked here, because a lagging replica does not know the current one.
-pub fn refused_before(replica: &Replica, command: &Command) -> Option<Answer> {
+pub fn early_refusal(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
 }
@@ -78,7 +78,7 @@ pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
 
 /// Returns an error if this replica's disk is full or stuck and waiting for another leader is futile: no one
 /// has taken over within a leader lease, or no time is `left`.
-pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
+pub fn unfit_disk_error(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
     let leads = replica.election.leader() == Some(replica.id());
     let timeout = replica.election.timing.lease();
@@ -110,7 +110,7 @@ pub async fn propose_at(
         tokio::select! {
             biased;
             answer = client.request(&request, deadline) => answer,
-            () = until_given_up(&election, leader) => Err(RpcError::NoAnswer("the leader was replaced".into())),
+            () = until_leader_lost(&election, leader) => Err(RpcError::NoAnswer("the leader was replaced".into())),
         }
     });
     match forward(slot, replaced(replica.leader.subscribe(), leader), request).await? {
@@ -123,7 +123,7 @@ pub async fn propose_at(
 
 /// Resolves when another member leads and `leader` has gone silent or timed out. After a hand-over the old
 /// leader is still reachable, so it gets time to respond.
-async fn until_given_up(election: &Election, leader: u64) {
+async fn until_leader_lost(election: &Election, leader: u64) {
     let mut outlook = election.outlook();
     // The sender lives as long as `election`.
     let _ = outlook.wait_for(|now| now.leader.is_some_and(|id| id != leader)).await;
@@ -147,16 +147,19 @@ async fn propose_here(
         return Err(ProposeRefusal::NotLeader);
     }
     until_acknowledged(replica, deadline).await;
-    if let Some(refused) = refused_before(replica, command) {
+    if let Some(refused) = early_refusal(replica, command) {
         return Ok(refused);
     }
     let proposed = Proposed::new(proposal, replica.stamper.clone(), None);
-    until_applied(replica.proposals.propose(proposed, Some(slot), claim_behind(replica, command)), deadline)
-        .await
+    until_applied(
+        replica.proposals.propose(proposed, Some(slot), next_waiter_claim(replica, command)),
+        deadline,
+    )
+    .await
 }
 
 /// If `command` releases a lock that a program waits for, returns the entry that acquires it for the waiter.
-fn claim_behind(replica: &Replica, command: &Command) -> Option<Queued> {
+fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     let NextClaim { proposal, proposed } = replica.next_claims.get()?(command)?;
     if replica.checksums.refusal().is_some() {
         return None;

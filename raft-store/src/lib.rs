@@ -172,13 +172,13 @@ pub mod simulated {
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
     pub use crate::system::disk_fitness::{DiskSample, Judge as DiskJudge, Waits as DiskWaits};
-    pub use crate::tasks::leader_duties::{TICK_AFTER_MS, due_ends};
+    pub use crate::tasks::leader_duties::{TICK_AFTER_MS, due_time_limits};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::early_election::{Follower, run as elect_early};
     pub use crate::transport::endpoint::Endpoint;
     pub use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, HELLO_TIMEOUT};
-    pub use crate::transport::known_prefix::skip_known;
+    pub use crate::transport::known_prefix::predicted_response;
     pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};
     pub use crate::transport::learner_gate::LearnerGate;
     pub use crate::transport::wire::{Mode, OpeningReply, ProposeRefusal, ReadIndexReply, Refusal, Versions};

@@ -126,7 +126,7 @@ impl Applier {
         let mut head = self.head.lock();
         let mut txn = Txn::after(&self.state, head.take());
         if self.wakeups.tells_renewals() {
-            txn.tell_renewals();
+            txn.emit_renewals();
         }
         let mut answers: Vec<(ApplyResponder<TypeConfig>, Response)> = Vec::new();
         let mut effects = Vec::new();

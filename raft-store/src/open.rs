@@ -6,7 +6,7 @@ use crate::checksums::compare;
 use crate::cluster_view::checksums::Checksums;
 use crate::cluster_view::membership::MembershipView;
 use crate::data_dir::inspect::check_ends;
-use crate::data_dir::lock::lock_whole_dir;
+use crate::data_dir::lock::lock_usable_dir;
 use crate::election;
 use crate::election::shared::Election;
 use crate::election::timing::Timing;
@@ -41,7 +41,7 @@ use crate::system::raft_thread::RaftThread;
 use crate::tasks::{disk_watch, leader_duties, scrub, successors};
 use crate::transport::client::RpcClients;
 use crate::transport::early_election;
-use crate::transport::empty_append_delay::Hurries;
+use crate::transport::empty_append_delay::CommitWaiters;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::opening::Openings;
 use crate::transport::spares::Spares;
@@ -134,7 +134,7 @@ async fn start(
     // Disable elections at first, or a lone voter would elect itself before `leader_duties` allows it.
     let raft_config = Arc::new(Config { enable_elect: false, ..raft_config(&config)? });
     let dir = config.data_dir.clone();
-    let lock = lock_whole_dir(&dir)?;
+    let lock = lock_usable_dir(&dir)?;
     let checksums = Checksums::open(&dir)?;
     let stamper = Arc::new(Stamper::default());
     let (mut log, state, snapshots) = open_databases(&config, &stamper)?;
@@ -166,7 +166,7 @@ async fn start(
     let endpoint = Endpoint::new(me, config.advertise_url.clone(), MembershipView::new(members));
     let endpoint = Arc::new(endpoint.with_tls(config.peer_tls.clone()));
     let checksums = Arc::new(checksums);
-    let hurries = Arc::<Hurries>::default();
+    let hurries = Arc::<CommitWaiters>::default();
     let timing = Timing::from_ms(config.election_timeout_ms);
     let election = Arc::new(Election::new(id, endpoint.me.disk.starts.last().number, timing, boot_ms));
     let election_clients = Arc::new(RpcClients::new(endpoint.clone()));

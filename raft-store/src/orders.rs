@@ -1,10 +1,10 @@
 //! Routes operators' commands to the leader, after a majority has confirmed its leadership.
 
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
-use crate::checksums::accept::accept_here;
-use crate::format_level::raise_here;
+use crate::checksums::accept::accept_if_leader;
+use crate::format_level::raise_if_leader;
 use crate::forwarding::{LeaderSearch, read_index_at};
-use crate::membership::changes::change_here;
+use crate::membership::changes::change_if_leader;
 use crate::replica::Replica;
 use crate::store::Store;
 use crate::transport::client::RpcError;
@@ -23,7 +23,7 @@ impl Store {
     ) -> Result<MemberChanged, MemberError> {
         let id = self.replica.id();
         let request = Request::ChangeMembers(change.clone());
-        let here = || change_here(&self.replica, change.clone());
+        let here = || change_if_leader(&self.replica, change.clone());
         let asked = ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
             Reply::MembersChanged(result) => result,
             other => unexpected(&other),
@@ -48,7 +48,7 @@ impl Store {
         deadline: Duration,
     ) -> Result<bool, MemberError> {
         let request = Request::AcceptChecksum { index, value };
-        let here = || accept_here(&self.replica, index, value);
+        let here = || accept_if_leader(&self.replica, index, value);
         ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
             Reply::ChecksumAccepted(result) => result,
             other => unexpected(&other),
@@ -60,7 +60,7 @@ impl Store {
     /// it changed. Idempotent, and retried until `deadline`.
     pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
         let request = Request::RaiseFormatLevel { level };
-        let here = || raise_here(&self.replica, level);
+        let here = || raise_if_leader(&self.replica, level);
         ask_leader(&self.replica, deadline, &request, here, |reply| match reply {
             Reply::FormatLevelRaised(result) => result,
             other => unexpected(&other),

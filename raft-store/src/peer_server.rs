@@ -1,11 +1,11 @@
 //! The server for connections from other members.
 
-use crate::checksums::accept::accept_here;
+use crate::checksums::accept::accept_if_leader;
 use crate::election::run::Elector;
-use crate::format_level::raise_here;
+use crate::format_level::raise_if_leader;
 use crate::forwarding::{propose_at, read_index_here};
 use crate::in_flight::InFlight;
-use crate::membership::changes::change_here;
+use crate::membership::changes::change_if_leader;
 use crate::raft::lanes::Lane;
 use crate::raft::lease::vote_despite_lease;
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -15,7 +15,7 @@ use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
 use crate::system::disk_space::is_write_refused;
 use crate::transport::contradiction::{contradicts, snapshot_contradicts};
-use crate::transport::empty_append_delay::Hurries;
+use crate::transport::empty_append_delay::CommitWaiters;
 use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply, rpc_frame, write_queued};
 use crate::transport::leader_link::Leadership;
 use crate::transport::opening::Openings;
@@ -45,7 +45,7 @@ pub struct PeerServer {
     pub replica: Arc<Replica>,
     /// The admission limits, which forwarded proposals share with local ones.
     pub in_flight: Arc<InFlight>,
-    pub hurries: Arc<Hurries>,
+    pub hurries: Arc<CommitWaiters>,
     pub receiver: SnapshotReceiver,
     pub openings: Openings,
 }
@@ -138,14 +138,14 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Poll `until_refuted` first, so that it records the greeting even if the peer closes at once.
+            // Poll `until_cert_rejected` first, so that it records the greeting even if the peer closes at once.
             biased;
-            refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
+            refusal = endpoint.until_cert_rejected(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
             }
             served = served => served,
             () = endpoint.membership.until_gone(hello.from) => Ok(()),
-            () = endpoint.until_newer(hello.from_identity, now) => Ok(()),
+            () = endpoint.until_restarted(hello.from_identity, now) => Ok(()),
         }
     }
 
@@ -248,7 +248,7 @@ impl PeerServer {
                 )
             }
             Request::ReadIndex => Reply::ReadIndex(read_index_here(replica).await),
-            Request::ChangeMembers(change) => Reply::MembersChanged(change_here(replica, change).await),
+            Request::ChangeMembers(change) => Reply::MembersChanged(change_if_leader(replica, change).await),
             Request::MayLead => Reply::MayLead(replica.may_lead()),
             Request::Unused => Reply::Unused,
             Request::Pulse(pulse) => Reply::Pulse(replica.election.respond(from, pulse)),
@@ -261,9 +261,11 @@ impl PeerServer {
                 Reply::Checksums(replica.checksums.exchange(from, published))
             }
             Request::AcceptChecksum { index, value } => {
-                Reply::ChecksumAccepted(accept_here(replica, index, value).await)
+                Reply::ChecksumAccepted(accept_if_leader(replica, index, value).await)
             }
-            Request::RaiseFormatLevel { level } => Reply::FormatLevelRaised(raise_here(replica, level).await),
+            Request::RaiseFormatLevel { level } => {
+                Reply::FormatLevelRaised(raise_if_leader(replica, level).await)
+            }
         }
     }
 

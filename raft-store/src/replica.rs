@@ -188,7 +188,7 @@ pub async fn until_applied(
 
 impl Replica {
     /// Returns an error message if the cluster's format level is too low for this replica to serve.
-    pub fn awaits_raise(&self) -> Option<String> {
+    pub fn old_level_error(&self) -> Option<String> {
         if self.formed.load(Ordering::Acquire) {
             return None;
         }

@@ -80,7 +80,7 @@ impl Store {
             disk_full: matches!(unfit, Some(Unfit::Full { .. })),
             disk_stuck: matches!(unfit, Some(Unfit::Stuck { .. })),
             log_syncs: replica.storage.log.timer().times().clone(),
-            log_sync_under_way_ms: replica.storage.log.timer().under_way_ms(),
+            log_sync_under_way_ms: replica.storage.log.timer().in_flight_ms(),
             state_commits: replica.storage.state.timer().times().clone(),
             applies: batches.clone(),
             expired_keys: expired_keys.get(),
@@ -99,8 +99,8 @@ impl Store {
         let failed = self.replica.life.failure();
         failed
             .or_else(|| self.replica.disk.unfit().map(|why| why.to_string()))
-            .or_else(|| self.replica.awaits_raise())
-            .or_else(|| self.not_heard_yet())
+            .or_else(|| self.replica.old_level_error())
+            .or_else(|| self.first_contact_advice())
     }
 
     /// Returns a warning if the disk is full or stuck, or has less than ten times its reserve free.
@@ -165,7 +165,7 @@ impl Store {
     }
 
     /// Returns advice for the operator if this new member still waits for its first contact from a leader.
-    fn not_heard_yet(&self) -> Option<String> {
+    fn first_contact_advice(&self) -> Option<String> {
         if !self.waits_for_init() {
             return None;
         }

@@ -66,14 +66,14 @@ impl Store {
             if let Some(why) = replica.stopped() {
                 return Err(ProposeError::Stopped(why));
             }
-            if let Some(refused) = forwarding::refused_before(replica, &proposal.command) {
+            if let Some(refused) = forwarding::early_refusal(replica, &proposal.command) {
                 return Ok(refused);
             }
             let left = search.left();
-            if let Some(why) = forwarding::no_use_waiting(replica, left) {
+            if let Some(why) = forwarding::unfit_disk_error(replica, left) {
                 return Err(ProposeError::Unfit(why));
             }
-            let old_level = replica.awaits_raise();
+            let old_level = replica.old_level_error();
             if left.is_zero() {
                 return Err(old_level.map_or(ProposeError::NoLeader, ProposeError::Unfit));
             }
@@ -110,14 +110,14 @@ impl Store {
             }
             let left = search.left();
             if left.is_zero() {
-                return Err(replica.awaits_raise().map_or(ReadError::NoLeader, ReadError::OldLevel));
+                return Err(replica.old_level_error().map_or(ReadError::NoLeader, ReadError::OldLevel));
             }
             let Ok(Some(at)) = tokio::time::timeout(left, self.reads.confirmed()).await else {
                 search.changed().await;
                 continue;
             };
             self.wait_applied(at.index, search.left()).await?;
-            if replica.awaits_raise().is_some() {
+            if replica.old_level_error().is_some() {
                 search.changed().await;
                 continue;
             }

@@ -21,7 +21,7 @@ const LOST_NAMED_MAX: usize = 5;
 /// The consecutive failures of a key after which the replica counts as stuck. They take about four seconds.
 const STUCK_FAILURES: u32 = 5;
 
-struct Lacking {
+struct BacklogEntry {
     /// The replica has all of the key's required saves up to this log index.
     floor: u64,
     /// The latest log index at which the key's required save was seen to change.
@@ -38,7 +38,7 @@ pub(crate) struct Backlog {
     pub scanned: u64,
     /// The applied index at the start of the last scan that reached the end.
     reached: u64,
-    keys: BTreeMap<KeyConfig, Lacking>,
+    keys: BTreeMap<KeyConfig, BacklogEntry>,
     queue: BTreeSet<(Instant, KeyConfig)>,
     /// The last key that reached [`STUCK_FAILURES`], with its error.
     stuck: Option<(KeyConfig, ReplicaError)>,
@@ -58,7 +58,7 @@ impl Backlog {
     /// Queues a key whose required save changed at log index `index`.
     pub fn add(&mut self, key: KeyConfig, index: u64, bytes: u64, now: Instant) {
         let floor = self.reached.min(index.saturating_sub(1));
-        let new = Lacking { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
+        let new = BacklogEntry { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
             // Reset `floor`: the new save may supersede the lost one, which then no longer limits progress.

@@ -140,7 +140,7 @@ impl Collector {
                 self.busy_keys.lock().finish(&key);
                 // Reschedule, since the key may never be saved again, unless its newest save is missing.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
-                    && let Ok(Some(_)) = self.completer.find_whole(&key, head.id).await
+                    && let Ok(Some(_)) = self.completer.find_complete(&key, head.id).await
                 {
                     self.schedule_if_busy(&key, head);
                 }
@@ -153,7 +153,7 @@ impl Collector {
         let raft = &completer.raft;
         // Do not collect at an old format level, where members may not report which saves are being read.
         let may_collect = raft.epoch()?.is_some() && raft.view().format_level()? >= FORMAT_LEVEL_MIN;
-        if !may_collect || completer.find_whole(key, anchor).await?.is_none() {
+        if !may_collect || completer.find_complete(key, anchor).await?.is_none() {
             return Ok(());
         }
         let collecting = completer.begin_collection(key, Some(anchor), BARRIER_TIMEOUT).await?;

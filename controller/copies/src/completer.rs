@@ -2,10 +2,10 @@
 //! synchronises that with garbage collection.
 
 use crate::error::{ReplicaError, Result};
-use crate::fetcher::{Fetcher, Fetching};
+use crate::fetcher::{FetchContext, Fetcher};
 use crate::key_state::{Admission, Completion, SaveRole};
 use crate::key_work::{KeyPermit, KeyStep, KeyWork};
-use crate::own::{Deleting, ReplicaDirectory, needs_no_room};
+use crate::own::{DeletionGuard, ReplicaDirectory, needs_no_room};
 use crate::own_objects::{OwnObjects, Purpose};
 use crate::raft::{RaftNode, folder_of, key_of};
 use crate::save_groups::{SaveGroups, SmallSave};
@@ -30,7 +30,7 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
-    pub fetching: Arc<Fetching>,
+    pub fetching: Arc<FetchContext>,
     /// This replica as a store for uploads. The next two fields serve the other [`Purpose`]s.
     pub store: Store,
     catching_up: Store,
@@ -41,28 +41,28 @@ pub(crate) struct Completer {
 }
 
 /// A garbage collection in progress. It allows deleting the key's objects, except those a new save needs.
-pub(crate) struct Collecting {
+pub(crate) struct CollectionGuard {
     /// The superseded saves that the garbage collection must spare, because they are being read.
     pub being_read: Vec<SaveId>,
-    deleting: Deleting,
+    deleting: DeletionGuard,
     _permit: KeyPermit,
 }
 
-impl Collecting {
+impl CollectionGuard {
     /// Returns true if a new reader has stopped the garbage collection, so that further deletions fail.
     pub fn was_stopped(&self) -> bool {
         self.deleting.was_stopped()
     }
 }
 
-struct Completing {
+struct CompletionGuard {
     work: Arc<KeyWork>,
     save: SaveId,
     completion: Completion,
     _permit: KeyPermit,
 }
 
-impl Completing {
+impl CompletionGuard {
     async fn begin(work: &Arc<KeyWork>, save: SaveId, role: SaveRole) -> Self {
         let completion = work.wait_for(|state| state.begin_completion(save, role)).await;
         Self { work: work.clone(), save, completion, _permit: work.permit(KeyStep::Completion(completion)) }
@@ -70,7 +70,7 @@ impl Completing {
 }
 
 impl Completer {
-    pub fn new(fetching: Fetching, keep_ms: u64) -> Self {
+    pub fn new(fetching: FetchContext, keep_ms: u64) -> Self {
         let own = fetching.own.clone();
         let store = |purpose| Store::of("", Arc::new(OwnObjects(own.clone(), purpose)));
         Self {
@@ -130,7 +130,7 @@ impl Completer {
     }
 
     /// Returns the save's summary if this replica has all of its objects, judged by size. Fetches nothing.
-    pub async fn find_whole(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
+    pub async fn find_complete(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
         let itself = Source { store: &self.summaries, is_verified: false, objects_at_once: 1 };
         match self.key_store(key).complete(save, None, itself).await {
             Err(FilesError::Damaged(_)) => Ok(None),
@@ -142,18 +142,18 @@ impl Completer {
     async fn gather(
         &self,
         key: &KeyConfig,
-        completing: &Completing,
+        completing: &CompletionGuard,
         given: Option<Bytes>,
         others: Fetcher,
     ) -> Result<Completed> {
-        let Completing { ref work, save, completion, .. } = *completing;
+        let CompletionGuard { ref work, save, completion, .. } = *completing;
         // Fast path: almost every upload is a small manifest whose other objects are already here.
         if let Some(manifest) = given.clone().filter(|manifest| manifest.len() <= SMALL_BYTES_MAX) {
             let (completed, needed) = self.key_store(key).needs_of(save, &manifest).await?;
             let now = Instant::now();
-            let needed = work.state.lock().not_found_lately(needed, now);
+            let needed = work.state.lock().uncached_objects(needed, now);
             let small = SmallSave { folder: folder_of(key), id: save, manifest, needed: needed.clone() };
-            if self.save_groups.write_if_whole(small).await? {
+            if self.save_groups.write_if_complete(small).await? {
                 work.state.lock().note_found(completion, needed, now);
                 return Ok(completed);
             }
@@ -172,11 +172,11 @@ impl Completer {
     async fn complete(
         &self,
         key: &KeyConfig,
-        completing: Completing,
+        completing: CompletionGuard,
         given: Option<Bytes>,
         others: Fetcher,
     ) -> Result<Completed> {
-        let Completing { work, save, completion, .. } = &completing;
+        let CompletionGuard { work, save, completion, .. } = &completing;
         let opened = self.own.opened.subscribe();
         let is_synced = {
             let state = work.state.lock();
@@ -192,7 +192,7 @@ impl Completer {
         }
         self.own.check_not_replaced(&opened)?;
         let mut state = work.state.lock();
-        state.note_whole(*completion);
+        state.cache_complete(*completion);
         state.note_summary(completed.clone());
         Ok(completed)
     }
@@ -220,7 +220,7 @@ impl Completer {
         };
         let this = self.clone();
         let confirm = async move {
-            let completing = Completing::begin(&work, id, SaveRole::Head).await;
+            let completing = CompletionGuard::begin(&work, id, SaveRole::Head).await;
             let others = this.others(MissingOn::All).for_head_of(work);
             let task = tokio::spawn(async move { this.complete(&key, completing, given, others).await });
             task.await.unwrap_or_else(|error| Err(ReplicaError::Failed(error.to_string())))
@@ -240,7 +240,7 @@ impl Completer {
             others = others.even_when_full();
         }
         let completed =
-            self.complete(key, Completing::begin(&work, head.id, role).await, None, others).await?;
+            self.complete(key, CompletionGuard::begin(&work, head.id, role).await, None, others).await?;
         let protected = self.raft.protected_saves(key)?;
         let kept = [protected.clone(), completed.history(self.raft.wall_ms(), self.keep_ms)].concat();
         let deletion = completed.deletion().filter(|it| kept.contains(&it.id) && !is_whole(it.id));
@@ -252,7 +252,7 @@ impl Completer {
             if is_whole(id) || (is_optional && work.state.lock().is_dropped(id)) {
                 continue;
             }
-            let completing = Completing::begin(&work, id, SaveRole::Earlier).await;
+            let completing = CompletionGuard::begin(&work, id, SaveRole::Earlier).await;
             let missing_on =
                 if protected.contains(&id) { self.protected_missing_on(id) } else { MissingOn::Majority };
             match self.gather(key, &completing, None, self.others(missing_on)).await {
@@ -268,7 +268,7 @@ impl Completer {
             // One sync serves the whole history, which may have hundreds of saves.
             self.sync_folder(key).await?;
             self.own.check_not_replaced(&opened)?;
-            gathered.into_iter().for_each(|completion| work.state.lock().note_whole(completion));
+            gathered.into_iter().for_each(|completion| work.state.lock().cache_complete(completion));
         }
         work.state.lock().forget_superseded(head.id, &kept);
         let Some(deletion) = found_deletion else { return Ok(None) };
@@ -296,14 +296,14 @@ impl Completer {
         key: &KeyConfig,
         anchor: Option<SaveId>,
         wait: Duration,
-    ) -> Result<Collecting> {
+    ) -> Result<CollectionGuard> {
         let work = self.work(key);
         let begin = async {
             work.wait_for(|state| state.request_collection().then_some(())).await;
             let _permit = work.permit(KeyStep::Collection);
             let being_read = work.wait_for(|state| state.begin_collection(anchor, Instant::now())).await;
             // All tasks share one thread, so no save can begin between the wait above and this line.
-            Some(Collecting { being_read, deleting: self.own.begin_deleting(folder_of(key))?, _permit })
+            Some(CollectionGuard { being_read, deleting: self.own.begin_deleting(folder_of(key))?, _permit })
         };
         let begun = timeout(wait, begin).await.ok().flatten();
         begun.ok_or_else(|| ReplicaError::Busy("its saves are being fetched or collected".into()))

@@ -29,14 +29,14 @@ const REST_MAX: Duration = Duration::from_millis(500);
 /// How long after a client's save fetches use the longer pause, since more saves are expected.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
-pub(crate) struct Fetching {
+pub(crate) struct FetchContext {
     pub own: Arc<ReplicaDirectory>,
     pub peers: Arc<Peers>,
     permits: Arc<Semaphore>,
     last_live_save: Mutex<Option<Instant>>,
 }
 
-impl Fetching {
+impl FetchContext {
     pub fn new(own: Arc<ReplicaDirectory>, peers: Arc<Peers>) -> Self {
         Self { own, peers, permits: Arc::new(Semaphore::new(FETCHES_MAX)), last_live_save: Mutex::default() }
     }
@@ -78,7 +78,7 @@ impl Fetching {
 
 /// A read-only store over the other replicas, from which one save is fetched.
 pub(crate) struct Fetcher {
-    fetching: Arc<Fetching>,
+    fetching: Arc<FetchContext>,
     missing_on: MissingOn,
     needs_room: bool,
     /// The key's state, if a commit may be waiting for this save.
@@ -90,7 +90,7 @@ pub(crate) struct Fetcher {
 }
 
 impl Fetcher {
-    pub fn new(fetching: Arc<Fetching>, missing_on: MissingOn) -> Self {
+    pub fn new(fetching: Arc<FetchContext>, missing_on: MissingOn) -> Self {
         Self {
             fetching,
             missing_on,

@@ -119,7 +119,7 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
         heads.push((key, head.id));
         for save in completer.raft.protected_saves(key)? {
             // A checkpoint or undo save may be lost everywhere, so only rewind the progress to search for it.
-            if completer.find_whole(key, save).await?.is_none() {
+            if completer.find_complete(key, save).await?.is_none() {
                 let marker = &mut completer.own.state.lock().marker;
                 marker.complete = marker.complete.min(required.index.saturating_sub(1));
             }

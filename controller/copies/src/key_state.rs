@@ -28,7 +28,7 @@ const RECENT_MAX: usize = 3;
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only an outside process can remove it meanwhile,
 /// which could equally happen just after the confirmation.
-const FOUND_FOR: Duration = Duration::from_millis(250);
+const PRESENCE_CACHE_TTL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Phase {
@@ -137,7 +137,7 @@ impl KeyState {
     }
 
     /// Caches a save as complete, unless the cache was invalidated during its completion.
-    pub fn note_whole(&mut self, completion: Completion) {
+    pub fn cache_complete(&mut self, completion: Completion) {
         if completion.resets == self.resets {
             self.whole.insert(completion.save);
         }
@@ -147,12 +147,12 @@ impl KeyState {
     }
 
     /// Returns the `needed` objects that are not cached as present. A busy key's saves share most objects.
-    pub fn not_found_lately(
+    pub fn uncached_objects(
         &mut self,
         mut needed: Vec<(ObjectName, u64)>,
         now: Instant,
     ) -> Vec<(ObjectName, u64)> {
-        self.found.take_if(|found| now - found.since >= FOUND_FOR);
+        self.found.take_if(|found| now - found.since >= PRESENCE_CACHE_TTL);
         if let Some(found) = &self.found {
             needed.retain(|object| !found.objects.contains(object));
         }
@@ -296,12 +296,12 @@ mod tests {
         assert!(state.request_collection() && !state.request_collection());
         assert_eq!(state.begin_collection(None, now), None);
         assert_eq!(state.begin_completion(save(0), SaveRole::Earlier), None);
-        state.note_whole(first);
+        state.cache_complete(first);
         state.end_completion(first);
         assert_eq!(state.admit_proposer(save(1), now), Admission::AlreadyWhole);
         assert_eq!(state.begin_collection(None, now), Some(vec![]));
         // The saves of a history are noted only after the last of them.
-        state.note_whole(first);
+        state.cache_complete(first);
         assert_eq!(state.admit_proposer(save(1), now), Admission::Admitted);
         assert!(state.begin_completion(save(1), SaveRole::Head).is_some());
     }
@@ -310,7 +310,7 @@ mod tests {
     fn a_collection_that_gives_up_waiting_changes_nothing() {
         let mut state = KeyState::default();
         let slow = state.begin_completion(save(1), SaveRole::Earlier).unwrap();
-        state.note_whole(slow);
+        state.cache_complete(slow);
         assert!(state.request_collection());
         state.end_collection();
         assert!(state.is_whole(save(1)) && state.begin_completion(save(2), SaveRole::Head).is_some());
@@ -321,7 +321,7 @@ mod tests {
         let mut state = KeyState::default();
         let completion = state.begin_completion(save(1), SaveRole::Head).unwrap();
         state.forget();
-        state.note_whole(completion);
+        state.cache_complete(completion);
         assert!(!state.is_whole(save(1)));
     }
 
@@ -332,7 +332,7 @@ mod tests {
     /// Completes a save that needs these objects. Returns those that it has looked for.
     fn complete(state: &mut KeyState, needed: &[(ObjectName, u64)], now: Instant) -> Vec<(ObjectName, u64)> {
         let completion = state.begin_completion(save(9), SaveRole::Head).unwrap();
-        let looked_for = state.not_found_lately(needed.to_vec(), now);
+        let looked_for = state.uncached_objects(needed.to_vec(), now);
         state.note_found(completion, looked_for.clone(), now);
         state.end_completion(completion);
         looked_for
@@ -344,9 +344,9 @@ mod tests {
         let mut state = KeyState::default();
         let needed = [object(1, 10), object(2, 20)];
         assert_eq!(complete(&mut state, &needed[..1], now), needed[..1]);
-        assert_eq!(complete(&mut state, &needed, now + FOUND_FOR / 2), needed[1..]);
-        assert_eq!(complete(&mut state, &[object(1, 11)], now + FOUND_FOR / 2), [object(1, 11)]);
-        assert_eq!(complete(&mut state, &needed, now + FOUND_FOR), needed);
+        assert_eq!(complete(&mut state, &needed, now + PRESENCE_CACHE_TTL / 2), needed[1..]);
+        assert_eq!(complete(&mut state, &[object(1, 11)], now + PRESENCE_CACHE_TTL / 2), [object(1, 11)]);
+        assert_eq!(complete(&mut state, &needed, now + PRESENCE_CACHE_TTL), needed);
     }
 
     #[test]

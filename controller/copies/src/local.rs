@@ -4,7 +4,7 @@ use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::disk::Disk;
 use crate::error::{ReplicaError, Result};
-use crate::fetcher::Fetching;
+use crate::fetcher::FetchContext;
 use crate::follower::follow;
 use crate::identify::identify;
 use crate::inspection::inspect;
@@ -76,7 +76,7 @@ impl LocalReplica {
     pub fn new(settings: ReplicaSettings, peers: Arc<Peers>) -> Self {
         let disk = Disk { root: settings.dir, reserve_bytes_min: settings.reserve_bytes_min };
         let own = Arc::new(ReplicaDirectory::new(disk, peers.raft.clone()));
-        let completer = Arc::new(Completer::new(Fetching::new(own.clone(), peers), settings.keep_ms));
+        let completer = Arc::new(Completer::new(FetchContext::new(own.clone(), peers), settings.keep_ms));
         Self {
             own,
             collector: Collector::new(completer.clone()),
@@ -134,7 +134,7 @@ impl LocalReplica {
     }
 
     /// Retries a request if the replica is full. Waits outside the request, which blocks garbage collection.
-    async fn handle_with_room(&self, request: Request, payload: Bytes) -> Result<Replied> {
+    async fn handle_retrying_full(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let mut retries = 0..FULL_RETRIES;
         loop {
             match self.handle(request.clone(), payload.clone()).await {
@@ -250,7 +250,7 @@ pub(crate) async fn handle(
     payload: Bytes,
 ) -> Result<Replied> {
     let local = local.ok_or_else(|| ReplicaError::Failed("it has no --files-dir".into()))?;
-    let handled = timeout(WORK_TIMEOUT, local.handle_with_room(request, payload)).await;
+    let handled = timeout(WORK_TIMEOUT, local.handle_retrying_full(request, payload)).await;
     handled.unwrap_or_else(|_| Err(ReplicaError::Failed(local.own.named("its disk does not respond"))))
 }
 

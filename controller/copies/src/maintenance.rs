@@ -5,7 +5,7 @@ use crate::completer::Completer;
 use crate::disk::{Disk, replace_file, unless_missing};
 use crate::error::{ReplicaError, Result};
 use crate::marker::Marker;
-use crate::opening::{CONSENT, LastOpened, Opening, is_announced};
+use crate::opening::{CONSENT, DirectoryFacts, LastOpened, is_announced};
 use crate::own::ReplicaDirectory;
 use crate::raft::RaftNode;
 use crate::search::MissingOn;
@@ -119,12 +119,12 @@ fn open_directory(
     own: &ReplicaDirectory,
     disk: &Disk,
     last_opened: &Path,
-    logged: Opening,
+    logged: DirectoryFacts,
     mut new: Marker,
 ) -> io::Result<(File, Marker)> {
     let named = |error| io::Error::other(format!("{}: {error}", last_opened.display()));
     let last = unless_missing(std::fs::read(last_opened)).map_err(named)?;
-    let opening = Opening {
+    let opening = DirectoryFacts {
         root: disk.root.clone(),
         mount_point: disk.mount_point(),
         marker: read_marker(disk)?,
@@ -203,11 +203,11 @@ impl<'a> Maintenance<'a> {
         let record = raft.view().copies()?;
         let owns_store = raft.epoch()?.is_some() && !raft.view().has_left_built_in_store()?;
         let has_saves = owns_store && record.last_save_index > 0;
-        let logged = Opening {
+        let logged = DirectoryFacts {
             owns_store,
             in_use: if has_saves { record.voters.directories.get(&raft.id()).copied() } else { None },
             is_only_voter: record.voters.sets == [[raft.id()]],
-            ..Opening::default()
+            ..DirectoryFacts::default()
         };
         let last_opened = last_opened.to_owned();
         let open = move |own: &ReplicaDirectory, disk: &Disk| {

@@ -18,7 +18,7 @@ pub(crate) struct LastOpened {
 
 /// The facts about a directory that are gathered before anything is written to it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Opening {
+pub(crate) struct DirectoryFacts {
     pub root: PathBuf,
     /// The mount point of the file system that has the directory, or would have it.
     pub mount_point: PathBuf,
@@ -32,7 +32,7 @@ pub(crate) struct Opening {
     pub is_only_voter: bool,
 }
 
-impl Opening {
+impl DirectoryFacts {
     fn is_previous(&self) -> bool {
         // Prefer this member's own record, since the log may lag behind it.
         let previous = self.last.as_ref().map(|last| last.directory).or(self.in_use);
@@ -123,8 +123,8 @@ mod tests {
     }
 
     /// A member that has had the directory 7 on a disk at `/disk`.
-    fn finds(marker: Option<Marker>) -> Opening {
-        Opening {
+    fn finds(marker: Option<Marker>) -> DirectoryFacts {
+        DirectoryFacts {
             root: "/disk/files".into(),
             mount_point: "/disk".into(),
             has_keys: marker.is_some(),
@@ -132,7 +132,7 @@ mod tests {
             last: Some(LastOpened { directory: 7, mount_point: "/disk".into() }),
             owns_store: true,
             in_use: Some(7),
-            ..Opening::default()
+            ..DirectoryFacts::default()
         }
     }
 
@@ -144,29 +144,33 @@ mod tests {
     fn a_bare_mount_point_is_refused_and_a_new_disk_is_not() {
         assert_eq!(finds(None).refusal(), None);
         for in_use in [Some(7), None] {
-            assert!(Opening { in_use, ..finds(None) }.next_marker(new(), None).is_unannounced);
+            assert!(DirectoryFacts { in_use, ..finds(None) }.next_marker(new(), None).is_unannounced);
         }
         for marker in [None, Some(Marker { id: 3, ..old() })] {
-            let unmounted = Opening { mount_point: "/".into(), ..finds(marker) };
+            let unmounted = DirectoryFacts { mount_point: "/".into(), ..finds(marker) };
             assert!(unmounted.refusal().unwrap().contains("not mounted at /disk"));
-            assert_eq!(Opening { has_consent: true, ..unmounted.clone() }.refusal(), None);
-            assert_eq!(Opening { root: "/other".into(), ..unmounted }.refusal(), None);
+            assert_eq!(DirectoryFacts { has_consent: true, ..unmounted.clone() }.refusal(), None);
+            assert_eq!(DirectoryFacts { root: "/other".into(), ..unmounted }.refusal(), None);
         }
-        assert_eq!(Opening { mount_point: "/".into(), ..finds(Some(old())) }.refusal(), None, "it was moved");
+        assert_eq!(
+            DirectoryFacts { mount_point: "/".into(), ..finds(Some(old())) }.refusal(),
+            None,
+            "it was moved"
+        );
     }
 
     #[test]
     fn the_only_copy_begins_anew_only_with_consent_or_after_a_restore() {
-        let empty = Opening { is_only_voter: true, last: None, ..finds(None) };
+        let empty = DirectoryFacts { is_only_voter: true, last: None, ..finds(None) };
         assert!(empty.refusal().unwrap().contains("/disk/files/NEW"));
-        assert_eq!(Opening { in_use: None, ..empty.clone() }.refusal(), None);
-        assert_eq!(Opening { has_consent: true, ..empty }.refusal(), None);
+        assert_eq!(DirectoryFacts { in_use: None, ..empty.clone() }.refusal(), None);
+        assert_eq!(DirectoryFacts { has_consent: true, ..empty }.refusal(), None);
     }
 
     #[test]
     fn the_same_directory_goes_on_even_if_its_marker_has_no_inode() {
         assert_eq!(finds(Some(old())).next_marker(new(), None), old());
-        let released = Opening { last: None, ..finds(Some(Marker { inode: 0, ..old() })) };
+        let released = DirectoryFacts { last: None, ..finds(Some(Marker { inode: 0, ..old() })) };
         assert_eq!(released.next_marker(new(), None), old());
     }
 
@@ -184,7 +188,7 @@ mod tests {
     #[test]
     fn a_take_over_counts_a_copied_directory_only_if_all_of_it_has_arrived() {
         let restored = Marker { cluster_id: "b".into(), inode: 6, ..new() };
-        let opening = Opening { in_use: None, last: None, ..finds(Some(old())) };
+        let opening = DirectoryFacts { in_use: None, last: None, ..finds(Some(old())) };
         assert!(
             opening.needs_size(&restored) && !opening.needs_size(&Marker { inode: 5, ..restored.clone() })
         );

@@ -46,15 +46,15 @@ struct Pins {
 }
 
 /// A guard that allows deletions in one folder until it is dropped.
-pub(crate) struct Deleting(Arc<Pins>);
+pub(crate) struct DeletionGuard(Arc<Pins>);
 
-impl Deleting {
+impl DeletionGuard {
     pub fn was_stopped(&self) -> bool {
         self.0.is_stopped.load(SeqCst)
     }
 }
 
-impl Drop for Deleting {
+impl Drop for DeletionGuard {
     fn drop(&mut self) {
         self.0.is_stopped.store(true, SeqCst);
     }
@@ -509,7 +509,7 @@ impl ReplicaDirectory {
         self.on_disk(Small, move |_, disk| disk.list(&path)).await
     }
 
-    /// Deletes objects in the given order, except pinned ones. Fails unless a [`Deleting`] allows it.
+    /// Deletes objects in the given order, except pinned ones. Fails unless a [`DeletionGuard`] allows it.
     pub async fn delete(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<()> {
         let folder = folder.clone();
         let pins = self.pins(&folder);
@@ -541,7 +541,7 @@ impl ReplicaDirectory {
     }
 
     /// Allows deletions in `folder`. Returns `None` while an earlier collection's deletion is still running.
-    pub fn begin_deleting(&self, folder: Folder) -> Option<Deleting> {
+    pub fn begin_deleting(&self, folder: Folder) -> Option<DeletionGuard> {
         let collections = &mut self.state.lock().collections;
         collections.retain(|_, pins| pins.strong_count() > 0);
         if collections.contains_key(&folder) {
@@ -549,7 +549,7 @@ impl ReplicaDirectory {
         }
         let pins = Arc::default();
         collections.insert(folder, Arc::downgrade(&pins));
-        Some(Deleting(pins))
+        Some(DeletionGuard(pins))
     }
 
     pub fn is_collecting(&self, folder: &Folder) -> bool {

@@ -27,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
 /// How long replicas' confirmations of an upload can be reused for its commit, which may take as long.
-const CONFIRMED_FOR: Duration = Duration::from_secs(1);
+const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// How long to try to tell another member that a client is reading a save, if its request slots are full.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -149,7 +149,7 @@ impl Quorum {
         let at = Instant::now();
         let replicas = self.complete(folder.clone(), save, manifest).await?;
         let mut confirmed = self.confirmed.lock();
-        while confirmed.pop_front_if(|it| it.at.elapsed() >= CONFIRMED_FOR).is_some() {}
+        while confirmed.pop_front_if(|it| it.at.elapsed() >= CONFIRMATION_TTL).is_some() {}
         confirmed.push_back(Confirmed { at, folder, save, replicas });
         Ok(())
     }
@@ -161,7 +161,7 @@ impl Quorum {
             let position = confirmed.iter().rposition(|it| it.save == save && it.folder == folder);
             position.and_then(|position| confirmed.remove(position))
         };
-        match recent.filter(|it| it.at.elapsed() < CONFIRMED_FOR) {
+        match recent.filter(|it| it.at.elapsed() < CONFIRMATION_TTL) {
             Some(recent) if self.voters()?.are_enough(&recent.replicas) => Ok(recent.replicas),
             _ => self.complete(folder, save, Bytes::new()).await,
         }

@@ -47,7 +47,7 @@ pub(crate) struct Reclaimer {
 }
 
 /// A key and its anchor: the newest complete save in this replica, up to the required save.
-struct Anchored {
+struct AnchoredKey {
     key: KeyConfig,
     anchor: Completed,
     /// Whether the anchor is the required save. If not, it may be uncommitted, so its parent must stay.
@@ -126,7 +126,7 @@ impl Reclaimer {
         wanted.map(|(path, usage)| (path.clone(), *usage)).collect()
     }
 
-    async fn anchored(&self, path: &Arc<str>) -> Result<Option<Anchored>> {
+    async fn anchored(&self, path: &Arc<str>) -> Result<Option<AnchoredKey>> {
         let completer = &self.completer;
         let path = path.clone();
         let found = completer.own.on_disk(Small, move |_, disk| identify(disk, &path)).await?;
@@ -136,24 +136,24 @@ impl Reclaimer {
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
             // Skip a deletion, which may never have been committed. The collector handles committed ones.
-            if let Some(anchor) = completer.find_whole(&key, save).await?
+            if let Some(anchor) = completer.find_complete(&key, save).await?
                 && anchor.save.kind != SaveKind::Delete
             {
-                return Ok(Some(Anchored { key, anchor, is_required: Some(save) == required }));
+                return Ok(Some(AnchoredKey { key, anchor, is_required: Some(save) == required }));
             }
         }
         Ok(None)
     }
 
     /// Returns the earlier saves that the key's newest complete save keeps as history, newest first.
-    fn history(&self, Anchored { anchor, .. }: &Anchored) -> Vec<SaveId> {
+    fn history(&self, AnchoredKey { anchor, .. }: &AnchoredKey) -> Vec<SaveId> {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
     /// Deletes a key's old saves except `history`. Returns the other saves that were spared for readers.
     async fn collect(
         &self,
-        Anchored { key, anchor, .. }: &Anchored,
+        AnchoredKey { key, anchor, .. }: &AnchoredKey,
         history: &[SaveId],
     ) -> Result<Vec<SaveId>> {
         let completer = &self.completer;
@@ -206,7 +206,7 @@ impl Reclaimer {
     }
 
     /// Repeatedly drops the older half of a key's history until `wanted` bytes are free. Returns the room.
-    async fn shorten_history(&self, anchored: &Anchored, wanted: u64) -> Result<u64> {
+    async fn shorten_history(&self, anchored: &AnchoredKey, wanted: u64) -> Result<u64> {
         let own = &self.completer.own;
         let key = &anchored.key;
         let mut history = self.history(anchored);

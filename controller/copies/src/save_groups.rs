@@ -53,7 +53,7 @@ impl SaveGroups {
     }
 
     /// Durably writes the manifest. Returns false, and writes nothing, if a needed object is missing.
-    pub async fn write_if_whole(self: &Arc<Self>, save: SmallSave) -> Result<bool> {
+    pub async fn write_if_complete(self: &Arc<Self>, save: SmallSave) -> Result<bool> {
         let permit = self.running.try_acquire();
         let is_fast = self.fast_sync_at.lock().is_some_and(|at| at.elapsed() < FAST_FOR);
         // Do not group a save whose folder is being collected: it may block, and would delay other keys.

@@ -40,7 +40,7 @@ struct Wait {
 }
 
 #[derive(Default)]
-struct Surveyed {
+struct SurveyState {
     /// The reports of the last poll, with the time at which it began.
     reports: Option<(Instant, Reports)>,
     /// The time of each recent poll, with the last log index that was required then.
@@ -50,7 +50,7 @@ struct Surveyed {
 
 pub(crate) struct Survey {
     quorum: Arc<Quorum>,
-    surveyed: Mutex<Surveyed>,
+    surveyed: Mutex<SurveyState>,
     eager: Notify,
 }
 
@@ -198,7 +198,7 @@ impl Survey {
         if !matches!(&voters.sets[..], [present] if differs_by_member(present)) {
             return Ok(Some("the last change of the voters is not applied yet".to_owned()));
         }
-        let Surveyed { reports, waits, .. } = &mut *self.surveyed.lock();
+        let SurveyState { reports, waits, .. } = &mut *self.surveyed.lock();
         waits
             .retain(|wait| wait.present == voters.sets && wait.requested_at.elapsed() < WAIT_FORGOTTEN_AFTER);
         let earlier = waits.extract_if(.., |wait| wait.next == next).next();

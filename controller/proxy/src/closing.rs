@@ -19,13 +19,13 @@ pub(crate) struct Holder {
     pub(crate) closed: CancellationToken,
 }
 
-struct Served {
+struct ServedHolder {
     holder: Arc<Holder>,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 tokio::task_local! {
-    static SERVED: RefCell<Option<Served>>;
+    static SERVED: RefCell<Option<ServedHolder>>;
 }
 
 /// Runs `task` until it ends or its token is revoked. `task` is polled first, so that a request awaiting
@@ -36,8 +36,8 @@ pub(crate) fn closable(task: impl Future<Output = ()>) -> impl Future<Output = (
 
 /// Ties the current task to a token's revocation signal, or unties it with `None`.
 pub(crate) fn serve(holder: Option<Arc<Holder>>) {
-    let served =
-        holder.map(|holder| Served { closed: Box::pin(holder.closed.clone().cancelled_owned()), holder });
+    let served = holder
+        .map(|holder| ServedHolder { closed: Box::pin(holder.closed.clone().cancelled_owned()), holder });
     let _ = SERVED.try_with(|current| current.replace(served));
 }
 

@@ -73,7 +73,7 @@ pub mod fuzzed {
         std::hint::black_box((
             request::is_navigation(parts),
             request::upgrade(parts),
-            prefix::back_under(parts),
+            prefix::redirect_under_token(parts),
         ));
         request::host(parts).and(request::check_service_worker(parts)).ok()?;
         request::split_target(&parts.uri).ok()

@@ -48,16 +48,16 @@ impl Default for Metrics {
 
 /// A guard that increments a gauge until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Counted<'a>(&'a Gauge);
+pub(crate) struct GaugeGuard<'a>(&'a Gauge);
 
-impl<'a> Counted<'a> {
+impl<'a> GaugeGuard<'a> {
     pub(crate) fn new(count: &'a Gauge) -> Self {
         count.inc();
         Self(count)
     }
 }
 
-impl Drop for Counted<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }

@@ -3,9 +3,9 @@
 use crate::backend::tunnel;
 use crate::certificates::Certificates;
 use crate::config::Config;
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::limits::Limits;
-use crate::metrics::{Counted, Metrics};
+use crate::metrics::{GaugeGuard, Metrics};
 use crate::routing::private_hosts::PrivateHosts;
 use crate::routing::route::Route;
 use crate::routing::route_table::{Answer, Found, Lookup, Progress, Routes};
@@ -121,42 +121,42 @@ impl Proxy {
     }
 
     /// Returns the route for `token`, waiting at most `hold` for it.
-    pub(crate) async fn route(&self, token: &str, hold: Duration) -> Result<Arc<Route>, Own> {
+    pub(crate) async fn route(&self, token: &str, hold: Duration) -> Result<Arc<Route>, ProxyError> {
         match self.look_up(token, hold).await? {
             Found::Route(route) => Ok(route),
-            Found::Valid(_) => Err(Own::Gone),
+            Found::Valid(_) => Err(ProxyError::Gone),
         }
     }
 
     /// Looks up a connection token, or a key URL's [`Question`] as text, in the cache or at the controller.
-    pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, Own> {
+    pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, ProxyError> {
         let lookup = self.routes().lookup(token, self.now_ms());
         let answer = match lookup {
             Lookup::Known(route) => return Ok(Found::Route(route)),
-            Lookup::TooMany => return Err(Own::Busy),
+            Lookup::TooMany => return Err(ProxyError::Busy),
             Lookup::Awaited(answer) => answer,
         };
         self.questions.notify_one();
-        let _held = Counted::new(&self.metrics.held);
+        let _held = GaugeGuard::new(&self.metrics.held);
         let mut answers = answer.subscribe();
         let _waiting = Waiting { proxy: self, token, answer: Some(answer) };
         let host = Question::parse(token).map_or("", |question| question.host);
         let routes_are_scarce = self.routes().are_scarce();
-        let mut slot = self.slots.wait(host, routes_are_scarce).ok_or(Own::Busy)?;
+        let mut slot = self.slots.wait(host, routes_are_scarce).ok_or(ProxyError::Busy)?;
         // Fail a browser navigation at once if there is no drone, since its page keeps retrying.
         let is_over = |progress: &Progress| match progress {
-            Progress::Waits(reason) => *reason == Own::NoDrone && hold <= self.limits.hold_navigation,
+            Progress::Waits(reason) => *reason == ProxyError::NoDrone && hold <= self.limits.hold_navigation,
             Progress::Answered(_) => true,
         };
         let is_late = tokio::select! {
             biased;
             is_late = async { timeout(hold, answers.wait_for(is_over)).await.is_err() } => is_late,
-            _ = &mut slot.displaced => return Err(Own::Busy),
+            _ = &mut slot.displaced => return Err(ProxyError::Busy),
         };
         let progress = answers.borrow().clone();
         match progress {
             Progress::Answered(answer) => answer,
-            Progress::Waits(_) if is_late && !self.routes().is_connected => Err(Own::NoController),
+            Progress::Waits(_) if is_late && !self.routes().is_connected => Err(ProxyError::NoController),
             Progress::Waits(reason) => Err(reason),
         }
     }
@@ -172,7 +172,7 @@ impl Proxy {
     ) {
         let proxy = self.clone();
         self.connections.spawn(async move {
-            let _counted = Counted::new(&proxy.metrics.upgraded);
+            let _counted = GaugeGuard::new(&proxy.metrics.upgraded);
             let closed = OptionFuture::from(in_use.holder.as_ref().map(|holder| holder.closed.cancelled()));
             let run = async move {
                 let [client, backend] = tunnel::upgrade(client, backend).await?;

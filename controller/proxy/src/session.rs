@@ -12,7 +12,7 @@
 //! A proxy that asks for saves moves to the leader, where the drones have their sessions. A follower would
 //! have to relay each request. The old session is used until the new one is open.
 
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
 use crate::routing::route_table::Valid;
 use crate::test_ports;
@@ -74,7 +74,7 @@ struct Opened {
 
 /// Why a session is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Occasion {
+enum OpenReason {
     NoSession,
     MoveToLeader,
 }
@@ -93,7 +93,7 @@ impl Session {
         loop {
             let begun = Instant::now();
             for url in self.discovery.candidates().await {
-                match self.open(&url, Occasion::NoSession).await {
+                match self.open(&url, OpenReason::NoSession).await {
                     Err(error) => {
                         self.discovery.avoid(&url);
                         self.discovery.log_failure(&url, &error);
@@ -133,7 +133,7 @@ impl Session {
             if self.proxy.saves.request_count() > requests
                 && let Some(leader) = self.discovery.better_than(url).await
             {
-                match self.open(&leader, Occasion::MoveToLeader).await {
+                match self.open(&leader, OpenReason::MoveToLeader).await {
                     Ok(opened) => return opened,
                     Err(error) => {
                         info!(controller = leader, "cannot move to the leader; staying at {url}: {error}");
@@ -144,7 +144,7 @@ impl Session {
         }
     }
 
-    async fn open(&self, url: &str, occasion: Occasion) -> Result<Opened, End> {
+    async fn open(&self, url: &str, occasion: OpenReason) -> Result<Opened, End> {
         // Skip a leaderless controller: it resolves no routes, yet connecting disables stale cached ones.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
@@ -154,12 +154,12 @@ impl Session {
             socket: "proxy-socket",
             message_bytes_max: MESSAGE_BYTES_MAX,
             // Do not replace a working session with one whose network path drops large packets.
-            needs_large_packets: occasion == Occasion::MoveToLeader,
+            needs_large_packets: occasion == OpenReason::MoveToLeader,
         };
         let certificates_cursor = match occasion {
-            Occasion::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
+            OpenReason::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
             // Request all certificates anew, since the old session may still change them.
-            Occasion::MoveToLeader => None,
+            OpenReason::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {
             version: VersionInfo::current(),
@@ -271,8 +271,8 @@ impl Session {
                 Ok(MessageToProxy::RouteInfoResponse { token, route_info, reason }) => {
                     let found = match route_info {
                         Some(route) if is_same_cluster(&route.cluster, &self.proxy.cluster) => Ok(*route),
-                        Some(_) => Err(Own::WrongHost),
-                        None => Err(Own::from(reason)),
+                        Some(_) => Err(ProxyError::WrongHost),
+                        None => Err(ProxyError::from(reason)),
                     };
                     let now_ms = self.proxy.now_ms();
                     self.proxy.routes().answered(&token, found, now_ms);
@@ -284,7 +284,7 @@ impl Session {
                 // Keep the previous reason why a lookup waits if a newer controller sends an unknown one.
                 Ok(MessageToProxy::KeyWaits { reason: NoRoute::Other, .. }) => {}
                 Ok(MessageToProxy::KeyWaits { token, reason }) => {
-                    self.proxy.routes().set_reason(&token, Own::from(Some(reason)));
+                    self.proxy.routes().set_reason(&token, ProxyError::from(Some(reason)));
                 }
                 Ok(MessageToProxy::TokenValid { token, user, expires_in_ms, allowed_origins }) => {
                     self.proxy.routes().validated(&token, Valid { user, expires_in_ms, allowed_origins });
@@ -313,7 +313,11 @@ impl Session {
                 Err(error) => {
                     warn!("failed to parse a controller's message: {error}");
                     if let Some(token) = MessageToProxy::answered_token(text.as_str()) {
-                        self.proxy.routes().answered(&token, Err(Own::UnreadableRoute), self.proxy.now_ms());
+                        self.proxy.routes().answered(
+                            &token,
+                            Err(ProxyError::UnreadableRoute),
+                            self.proxy.now_ms(),
+                        );
                     }
                 }
             }

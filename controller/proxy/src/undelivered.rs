@@ -1,6 +1,6 @@
 //! Tracks the hosts, backends and keys whose requests fail, for the cluster's health report.
 
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use holdfast_api::delivery::{DeliveryFailure, DeliveryStep, FAILURES_PER_STEP_MAX};
 use holdfast_api::key_url::{Question, TOKEN_BYTES_MAX};
 use hyper::StatusCode;
@@ -19,7 +19,7 @@ const TARGET_BYTES_MAX: usize = TOKEN_BYTES_MAX + 300;
 
 struct Streak {
     target: String,
-    cause: Own,
+    cause: ProxyError,
     first: Instant,
     last: Instant,
 }
@@ -35,9 +35,12 @@ fn name_of(target: &str) -> &str {
 }
 
 /// Returns whether `own` is a cluster fault: a 5xx that is not deliberate, and that only a valid token gets.
-fn is_failure(own: Own) -> bool {
+fn is_failure(own: ProxyError) -> bool {
     own.status() >= StatusCode::INTERNAL_SERVER_ERROR
-        && !matches!(own, Own::Asleep | Own::Suspended | Own::Busy | Own::NoController)
+        && !matches!(
+            own,
+            ProxyError::Asleep | ProxyError::Suspended | ProxyError::Busy | ProxyError::NoController
+        )
 }
 
 impl Undelivered {
@@ -46,13 +49,13 @@ impl Undelivered {
         &'a self,
         step: DeliveryStep,
         target: &'a str,
-        if_abandoned: Own,
+        if_abandoned: ProxyError,
     ) -> PendingStep<'a> {
         PendingStep { all: self, step, target, began: Instant::now(), if_abandoned: Some(if_abandoned) }
     }
 
     /// Records the outcome of a request that was routed to `backend`.
-    pub(crate) fn responded(&self, key_id: &str, backend: &str, error: Option<Own>) {
+    pub(crate) fn responded(&self, key_id: &str, backend: &str, error: Option<ProxyError>) {
         match error {
             None => self.clear(DeliveryStep::Response, key_id),
             Some(own) => {
@@ -69,7 +72,15 @@ impl Undelivered {
         }
     }
 
-    fn add(&self, step: DeliveryStep, name: &str, target: &str, cause: Own, began: Instant, now: Instant) {
+    fn add(
+        &self,
+        step: DeliveryStep,
+        name: &str,
+        target: &str,
+        cause: ProxyError,
+        began: Instant,
+        now: Instant,
+    ) {
         // Skip long or odd targets, so that a client's token cannot make the health report too large to send.
         let is_plain = target.len() <= TARGET_BYTES_MAX && target.bytes().all(|byte| byte.is_ascii_graphic());
         if !is_plain || !is_failure(cause) {
@@ -96,7 +107,10 @@ impl Undelivered {
                 step: *step,
                 target: streak.target.clone(),
                 cause: streak.cause.to_string(),
-                is_unplaced: matches!(streak.cause, Own::NoDrone | Own::FilesUnavailable | Own::Frozen),
+                is_unplaced: matches!(
+                    streak.cause,
+                    ProxyError::NoDrone | ProxyError::FilesUnavailable | ProxyError::Frozen
+                ),
                 first_age_ms: age_ms(streak.first),
                 last_age_ms: age_ms(streak.last),
             }));
@@ -111,11 +125,11 @@ pub(crate) struct PendingStep<'a> {
     step: DeliveryStep,
     target: &'a str,
     began: Instant,
-    if_abandoned: Option<Own>,
+    if_abandoned: Option<ProxyError>,
 }
 
 impl PendingStep<'_> {
-    pub(crate) fn end(mut self, error: Option<Own>) {
+    pub(crate) fn end(mut self, error: Option<ProxyError>) {
         self.if_abandoned = None;
         match error {
             None => self.all.clear(self.step, name_of(self.target)),
@@ -123,7 +137,7 @@ impl PendingStep<'_> {
         }
     }
 
-    fn fail(&self, cause: Own) {
+    fn fail(&self, cause: ProxyError) {
         self.all.add(self.step, name_of(self.target), self.target, cause, self.began, Instant::now());
     }
 }
@@ -146,10 +160,16 @@ mod tests {
     #[test]
     fn only_a_success_or_time_clears_a_failure_and_refusals_are_none() {
         let all = Undelivered::default();
-        let visit = |target, error| all.begin(Route, target, Own::Starting).end(error);
-        visit("start/a/ann", Some(Own::Failing));
-        visit("start/b/", Some(Own::NoDrone));
-        for own in [Own::Unknown, Own::NoToken, Own::Busy, Own::Asleep, Own::Suspended] {
+        let visit = |target, error| all.begin(Route, target, ProxyError::Starting).end(error);
+        visit("start/a/ann", Some(ProxyError::Failing));
+        visit("start/b/", Some(ProxyError::NoDrone));
+        for own in [
+            ProxyError::Unknown,
+            ProxyError::NoToken,
+            ProxyError::Busy,
+            ProxyError::Asleep,
+            ProxyError::Suspended,
+        ] {
             visit("start/a/guess", Some(own));
             visit("start/c/", Some(own));
         }
@@ -165,8 +185,8 @@ mod tests {
     fn the_failed_responses_of_a_key_add_up_across_its_backends_until_one_responds() {
         let all = Undelivered::default();
         let now = Instant::now();
-        all.add(DeliveryStep::Response, "key", "ba-1", Own::Interrupted, now - REPLACE_AFTER, now);
-        all.responded("key", "ba-2", Some(Own::Exited));
+        all.add(DeliveryStep::Response, "key", "ba-1", ProxyError::Interrupted, now - REPLACE_AFTER, now);
+        all.responded("key", "ba-2", Some(ProxyError::Exited));
         let report = all.report(now);
         let streaks = Vec::from_iter(report.iter().map(|it| (it.target.as_str(), it.first_age_ms)));
         assert_eq!(streaks, [("ba-2", 30_000)]);
@@ -177,7 +197,7 @@ mod tests {
     #[test]
     fn a_client_that_gives_up_after_a_wait_is_a_failure() {
         let all = Undelivered::default();
-        let mut pending = all.begin(Connection, "ba-1", Own::Unreachable);
+        let mut pending = all.begin(Connection, "ba-1", ProxyError::Unreachable);
         pending.began -= ABANDONED_AFTER;
         drop(pending);
         assert_eq!(all.report(Instant::now())[0].target, "ba-1");
@@ -188,13 +208,13 @@ mod tests {
         let all = Undelivered::default();
         let now = Instant::now();
         for host in 0..1_000 {
-            all.add(Route, &host.to_string(), "start/h/", Own::Failing, now, now);
+            all.add(Route, &host.to_string(), "start/h/", ProxyError::Failing, now, now);
         }
-        all.add(Connection, "ba-1", "ba-1", Own::Unreachable, now, now);
+        all.add(Connection, "ba-1", "ba-1", ProxyError::Unreachable, now, now);
         assert_eq!(all.report(now).len(), FAILURES_PER_STEP_MAX + 1);
         let later = now + REPLACE_AFTER;
         for host in ["0", "new"] {
-            all.add(Route, host, "start/h/", Own::Failing, later, later);
+            all.add(Route, host, "start/h/", ProxyError::Failing, later, later);
         }
         assert_eq!(Vec::from_iter(all.report(later).iter().map(|it| it.first_age_ms)), [30_000, 0, 30_000]);
     }

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 /// Runs one attempt at a certificate. Returns the last step to commit, which releases the name's lease.
 pub async fn run(lease: &NameLease, accounts: &Accounts) -> Result<OrderStep, AttemptError> {
     let attempt = OrderAttempt::read(lease, accounts).await?;
-    if let Some(plan) = attempt.later_renewal().await {
+    if let Some(plan) = attempt.poll_renewal_window().await {
         return Ok(OrderStep::Checked { renew_at_ms: plan.renew_at_ms, next_check_ms: plan.check_at_ms });
     }
     let dead_address = match attempt.check_name().await {
@@ -86,7 +86,7 @@ impl<'a> OrderAttempt<'a> {
     }
 
     /// Asks the CA when to renew the certificate. Returns `None` if a new one is needed now.
-    async fn later_renewal(&self) -> Option<RenewalPlan> {
+    async fn poll_renewal_window(&self) -> Option<RenewalPlan> {
         let (issued, pem) = self.current.as_ref()?;
         if self.pending.is_some() || issued.renew_at_ms <= self.began_ms {
             return None;

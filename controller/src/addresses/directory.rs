@@ -47,7 +47,7 @@ impl AddressDirectory {
                 });
             }
         }
-        view.each_drone_heard(now_ms.saturating_sub(SILENT_MS_MAX), |_, drone| {
+        view.each_recent_drone(now_ms.saturating_sub(SILENT_MS_MAX), |_, drone| {
             let condition = &drone.scheduling().condition;
             machines.extend(&condition.public_addresses);
             // Use the connection's source address only as a fallback: it may be a load balancer's.

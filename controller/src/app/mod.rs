@@ -33,7 +33,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_client::ClientTls;
 use holdfast_copies::BuiltInStore;
 use holdfast_raft_store::{Answer, PAUSE_MS_MIN, ReadError, ReadPoint, Store};
-use holdfast_resolver::http::look_ahead;
+use holdfast_resolver::http::prefetch_dns;
 use holdfast_state::entry::Idempotency;
 use holdfast_state::log::Command;
 use holdfast_tables::{ClusterRecord, StateError};
@@ -170,7 +170,7 @@ pub fn http_client(
 async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     loop {
         let others = store.status().members.into_iter().filter(|member| member.id != store.id());
-        others.filter_map(|member| member.url).chain(forward_auth.clone()).for_each(|url| look_ahead(&url));
+        others.filter_map(|member| member.url).chain(forward_auth.clone()).for_each(|url| prefetch_dns(&url));
         tokio::time::sleep(LOOK_AHEAD_INTERVAL).await;
     }
 }

@@ -52,7 +52,7 @@ impl CodeRelay {
 
     /// Writes `object`, and returns once it is durable. `bytes` must not be empty.
     pub async fn put(&self, object: &str, bytes: &[u8]) -> Result<(), Failure> {
-        self.with_any_drone(|drone| self.put_through(drone, object, bytes)).await
+        self.with_any_drone(|drone| self.upload_via_drone(drone, object, bytes)).await
     }
 
     /// Returns the size of every object, by name.
@@ -114,7 +114,12 @@ impl CodeRelay {
     }
 
     /// Uploads `object` through `drone`. Retries once if its session ends, as after a change of leader.
-    async fn put_through(&self, drone: DroneRecord, object: &str, bytes: &[u8]) -> Result<(), FilesFailure> {
+    async fn upload_via_drone(
+        &self,
+        drone: DroneRecord,
+        object: &str,
+        bytes: &[u8],
+    ) -> Result<(), FilesFailure> {
         match self.put_pieces(&drone, object, bytes).await {
             Err(failure) if is_cut_off::<CodeJob>(&failure) => self.put_pieces(&drone, object, bytes).await,
             done => done,

@@ -24,7 +24,7 @@ pub(super) async fn read_unless_free(
         && !shared.is_some_and(SharedRead::has_begun)
         && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
         // While failed starts delay the key, read instead of proposing, so that retries cost no log entries.
-        && local.view.backs_off(&plan.key, local.now_ms)?.is_none();
+        && local.view.backoff_refusal(&plan.key, local.now_ms)?.is_none();
     if is_free { Ok(None) } else { shared_read::read(app, shared).await.map(Some) }
 }
 

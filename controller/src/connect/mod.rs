@@ -455,7 +455,7 @@ async fn acquire(
     let decided = match point {
         Some(point) if plan.template.is_some() => decide(plan, &point)?,
         Some(_) if plan.spawn.is_none() => return Err(Refusal::NoSpawnConfig.into()),
-        Some(point) => match point.view.backs_off(&plan.key, point.now_ms)? {
+        Some(point) => match point.view.backoff_refusal(&plan.key, point.now_ms)? {
             Some(refusal) => return Err(refusal.into()),
             None => None,
         },

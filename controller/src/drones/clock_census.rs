@@ -79,7 +79,7 @@ impl ClockCensus {
         let Some(demand) = view.demand()? else { return Ok(Self::default()) };
         let mut drones = Vec::new();
         let since_ms = now_ms.saturating_sub(demand.any_heartbeat_age_ms_max());
-        view.each_drone_heard(since_ms, |_, drone| drones.push(drone))?;
+        view.each_recent_drone(since_ms, |_, drone| drones.push(drone))?;
         Ok(Self::of(&drones, now_ms, &demand))
     }
 

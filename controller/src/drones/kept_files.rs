@@ -50,7 +50,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
     }
 
     /// Counts the kept-running keys that are down, but have usable files in a store that `is_offered`.
-    pub fn lacking_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
+    pub fn count_awaiting_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
         let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()
     }
@@ -123,6 +123,6 @@ mod tests {
         let mut cursor = Vec::new();
         let found = [(); 5].map(|()| files.next_due(StartQueue::Kept, 1, &mut cursor, 2).unwrap().len());
         assert_eq!(found, [0, 0, 2, 1, 0]);
-        assert_eq!(files.lacking_room(|_| true).unwrap(), 0);
+        assert_eq!(files.count_awaiting_room(|_| true).unwrap(), 0);
     }
 }

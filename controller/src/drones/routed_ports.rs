@@ -32,7 +32,7 @@ pub fn routed_ports<R: ReadState>(
         Some(address.ip() == ip)
     };
     let (mut drones, mut live) = (BTreeSet::new(), 0);
-    view.each_drone_heard(0, |id, drone| drones.extend((drone.backend_count > 0).then_some(id)))?;
+    view.each_recent_drone(0, |id, drone| drones.extend((drone.backend_count > 0).then_some(id)))?;
     for id in drones {
         view.each_drone_backend(id, |backend| {
             let is_here = add(&backend);

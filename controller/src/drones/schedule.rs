@@ -138,7 +138,7 @@ impl DroneList {
         let mut home = None;
         if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
             let wanted = Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand };
-            match view.need_files(key, &mut need, wanted, presence.now_ms)? {
+            match view.add_files_need(key, &mut need, wanted, presence.now_ms)? {
                 Some(Refusal::FilesUnavailable { cause, is_brief }) => {
                     return Ok(Err(Shortage::Files { cause, is_brief }));
                 }
@@ -234,7 +234,7 @@ impl DroneList {
         if let Some(demand) = list.demand {
             let since_ms = now_ms.saturating_sub(demand.any_heartbeat_age_ms_max());
             let mut drones = Vec::new();
-            view.each_drone_heard(since_ms, |id, drone| drones.push((id, drone)))?;
+            view.each_recent_drone(since_ms, |id, drone| drones.push((id, drone)))?;
             list.add_all(drones, now_ms, &demand);
             list.reserve_for_kept_keys(view)?;
         }
@@ -247,7 +247,7 @@ impl DroneList {
         if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
             return Ok(());
         }
-        for name in view.awaited_templates(StartQueue::Kept)? {
+        for name in view.queued_templates(StartQueue::Kept)? {
             let Some(template) = view.template(&name)?.map(|record| record.template) else { continue };
             let bytes = template.launch.memory_bytes();
             let files = KeptFiles::of(view, &name, &template, self.now_ms)?;
@@ -270,8 +270,8 @@ impl DroneList {
                 drones.clone().any(|drone| drone.record.scheduling().condition.files_store() == Some(store))
             };
             let mut waiting = match &files {
-                Some(files) => files.lacking_room(is_offered)?,
-                None => view.awaited_keys(&name, RESERVED_PER_TEMPLATE_MAX)?,
+                Some(files) => files.count_awaiting_room(is_offered)?,
+                None => view.count_queued_keys(&name, RESERVED_PER_TEMPLATE_MAX)?,
             };
             for drone in drones {
                 waiting -= pool.reserved.entry(drone.id).or_default().add(&drone.record, bytes, waiting);
@@ -472,7 +472,7 @@ mod tests {
             let now_ms = 90 + silent_for_ms;
             let view = with_a_live_one(SILENT, now_ms);
             let mut seen = 0;
-            view.each_drone_heard(now_ms - 15_000, |_, _| seen += 1).unwrap();
+            view.each_recent_drone(now_ms - 15_000, |_, _| seen += 1).unwrap();
             assert_eq!(seen, read);
             let list = DroneList::read(&view, now_ms).unwrap();
             for _ in 0..100 {

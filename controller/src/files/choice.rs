@@ -58,7 +58,7 @@ impl SaveChoice {
             }
             Self::At(at_ms) => {
                 let saves = drones.run(app, &history).await?;
-                last_by(&saves, *at_ms).ok_or_else(|| {
+                newest_save_at(&saves, *at_ms).ok_or_else(|| {
                     let at = rfc3339(*at_ms);
                     Failure::not_found(format!(
                         "no save from {at} or earlier is kept; see `holdfast files history`"
@@ -75,7 +75,7 @@ pub fn no_such_name(name: &str) -> Failure {
 }
 
 /// Returns the newest save made by `at_ms`. Uses the ids' times, as a restored save keeps its `as_of_ms`.
-fn last_by(history: &[Save], at_ms: u64) -> Option<SaveId> {
+fn newest_save_at(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)
 }
@@ -94,7 +94,7 @@ mod tests {
             save("1-5-200", SaveKind::Running, 200),
             save("1-3-100", SaveKind::Delete, 100),
         ];
-        let found = [99, 199, 200, 399, 400].map(|at_ms| last_by(&history, at_ms));
+        let found = [99, 199, 200, 399, 400].map(|at_ms| newest_save_at(&history, at_ms));
         assert_eq!(found, [None, None, Some(history[2].id), Some(history[1].id), Some(history[0].id)]);
     }
 }

@@ -4,7 +4,7 @@
 
 use super::checkpoints::propose;
 use super::jobs::StoreDrones;
-use super::replace::{reserve, unless_committed, while_locked};
+use super::replace::{ok_if_committed, reserve, while_locked};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use holdfast_api::files_record::{CLUSTER_STORE, FilesRecord, Generation, SaveFormat, SaveId, SaveKind};
@@ -42,7 +42,7 @@ impl Fork {
     pub async fn run(&self, app: &App) -> Result<(), Failure> {
         let (token, lease) = reserve(app, &self.to, &self.store, self.epoch).await?;
         let done = while_locked(app, &self.to, (token, lease), self.write_and_commit(app, token)).await;
-        unless_committed(app, &self.to, token, done).await
+        ok_if_committed(app, &self.to, token, done).await
     }
 
     async fn write_and_commit(&self, app: &App, token: u64) -> Result<(), Failure> {

@@ -127,7 +127,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
 }
 
 /// Tells the key's home drone that its copy of the files is stale. Best effort: it would find out later.
-pub(super) fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
+pub(super) fn invalidate_working_copy(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, &drone, FilesJob::Look { key: key.clone() });
     }
@@ -156,7 +156,7 @@ pub(super) async fn while_locked<T>(
 }
 
 /// Turns a failure into success if a save under `token` was committed, since only the response was lost.
-pub(super) async fn unless_committed(
+pub(super) async fn ok_if_committed(
     app: &App,
     key: &KeyConfig,
     token: u64,
@@ -171,7 +171,7 @@ pub(super) async fn unless_committed(
 }
 
 /// Runs a restore or delete job on a drone, under a lock. `job` receives the lock's token.
-pub async fn by_drone(
+pub async fn run_on_drone(
     app: &App,
     key: &KeyConfig,
     (store, epoch): (&str, u64),
@@ -182,8 +182,8 @@ pub async fn by_drone(
     let (token, lease) = reserve(app, key, store, epoch).await?;
     let job = job(token);
     let done = while_locked(app, key, (token, lease), store_drones.run(app, &job)).await;
-    unless_committed(app, key, token, done.map(drop)).await?;
-    tell_home(app, key, home);
+    ok_if_committed(app, key, token, done.map(drop)).await?;
+    invalidate_working_copy(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
         // Notify all drones of the store: any of them may have a cached or leftover copy of the old files.
         store_drones.suggest_to_all(app, &FilesJob::Look { key: key.clone() });
@@ -207,7 +207,7 @@ pub async fn commit(
     {
         Outcome::Files(Verdict::Done, _) => {
             unlock(app, key, id.generation.token).await;
-            tell_home(app, key, home);
+            invalidate_working_copy(app, key, home);
             Ok(())
         }
         Outcome::Files(Verdict::Fenced, _) => Err(Failure::new(
@@ -233,7 +233,7 @@ pub async fn await_files(
     let view = app.read(Consistency::Linearizable).await?.view;
     let earlier: BTreeSet<String> =
         view.files_store(store)?.unwrap_or_default().awaited.into_iter().collect();
-    view.each_drone_heard(0, |_, drone| awaited.extend(drone.data_id.filter(|id| earlier.contains(id))))?;
+    view.each_recent_drone(0, |_, drone| awaited.extend(drone.data_id.filter(|id| earlier.contains(id))))?;
     awaited.sort_unstable();
     awaited.dedup();
     awaited.truncate(FILES_AWAITED_MAX);

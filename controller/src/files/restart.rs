@@ -6,7 +6,7 @@
 use super::checkpoints::{check_template, propose};
 use super::choice::SaveChoice;
 use super::jobs::StoreDrones;
-use super::replace::{reserve, tell_home, unless_committed};
+use super::replace::{invalidate_working_copy, ok_if_committed, reserve};
 use super::status;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -59,8 +59,8 @@ pub async fn restore_running(
     if done.is_err() {
         end_pause(app, key, store, token).await;
     }
-    unless_committed(app, key, token, done).await?;
-    tell_home(app, key, paused.home);
+    ok_if_committed(app, key, token, done).await?;
+    invalidate_working_copy(app, key, paused.home);
     Ok(())
 }
 

@@ -62,7 +62,7 @@ pub fn info<R: ReadState>(
         Some(_) if record.save_problem.is_some() => FilesState::Unsaved,
         Some(_) => FilesState::Saving,
     };
-    let note = if state == FilesState::Running { scanned_in_stops(view, &record)? } else { None };
+    let note = if state == FilesState::Running { inotify_warning(view, &record)? } else { None };
     let problem = match record.save_problem {
         _ if view.owned_files_store(&record.store)?.is_none() => Some(not_owned(&record.store)),
         Some(save_problem) => Some(save_problem.message),
@@ -107,10 +107,7 @@ pub fn info<R: ReadState>(
 }
 
 /// Warns if a key has so many files that its saves need inotify watches, and its drone is short of them.
-fn scanned_in_stops<R: ReadState>(
-    view: &View<R>,
-    record: &FilesRecord,
-) -> Result<Option<String>, StateError> {
+fn inotify_warning<R: ReadState>(view: &View<R>, record: &FilesRecord) -> Result<Option<String>, StateError> {
     let is_large = record.head.is_some_and(|head| head.files >= WATCHED_ENTRIES_MIN);
     let home = match &record.home {
         Some(home) if is_large => home,
@@ -133,7 +130,7 @@ pub fn not_owned(store: &str) -> String {
 }
 
 /// Returns the message for a store that no drone has claimed yet.
-pub fn not_claimed(store: &str) -> String {
+pub fn unclaimed_message(store: &str) -> String {
     format!(
         "no drone has opened the store {store} yet; try again, or see `holdfast cluster status` if this lasts"
     )
@@ -146,7 +143,7 @@ pub fn why_unavailable<R: ReadState>(
     now_ms: u64,
 ) -> Result<Option<Refusal>, StateError> {
     let (Some(record), Some(demand)) = (view.files(key)?, view.demand()?) else { return Ok(None) };
-    let Some((_, last)) = view.last_backend(key)? else { return view.held_back_by_undo(key, now_ms) };
+    let Some((_, last)) = view.last_backend(key)? else { return view.undo_refusal(key, now_ms) };
     let Some((workload, files)) = last.start.and_then(|start| Some((start.workload, start.files?))) else {
         return Ok(None);
     };
@@ -158,7 +155,7 @@ pub fn why_unavailable<R: ReadState>(
         files: Some(&files),
         demand: &demand.with_own_ttl(last.ttl_ms),
     };
-    view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
+    view.add_files_need(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
 }
 
 /// Calls `each` for keys whose files are on a drone that reports a problem, or is lost but not declared so.
@@ -220,7 +217,7 @@ pub fn store_drones<R: ReadState>(
 ) -> Result<Vec<(i32, DroneRecord)>, StateError> {
     let mut found = Vec::new();
     let Some(demand) = view.demand()? else { return Ok(found) };
-    view.each_drone_heard(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
+    view.each_recent_drone(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
         // A drone restored from a backup has no session.
         let is_heard = !drone.session.id.is_empty() && !demand.is_silent(&drone, now_ms);
         if is_heard && drone.scheduling().condition.files.is_some() {
@@ -234,7 +231,7 @@ pub fn store_drones<R: ReadState>(
 /// drones that are not declared lost. Leaves room for one more id within the limit.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
-    view.each_drone_heard(0, |_, drone| {
+    view.each_recent_drone(0, |_, drone| {
         if drone.scheduling().condition.files_store() == Some(store) && drones.len() < FILES_AWAITED_MAX - 1 {
             drones.push(drone);
         }

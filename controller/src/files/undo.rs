@@ -2,7 +2,7 @@
 //! `apply` rechecks that the rollback is due, so a late or duplicate job is harmless.
 
 use super::jobs::StoreDrones;
-use super::replace::tell_home;
+use super::replace::invalidate_working_copy;
 use super::status::store_drones;
 use crate::app::App;
 use crate::error::Failure;
@@ -73,6 +73,6 @@ async fn restore(app: &App, undo: &DueUndo, drones: &Drones) -> Result<(), Failu
     let home = app.store.local().view.files(&undo.key)?.and_then(|record| record.home);
     let job = FilesJob::Restore { key: undo.key.clone(), token: undo.token, save: Some(undo.save) };
     StoreDrones::of(app, &undo.store, drones.clone())?.reading(app, &undo.key)?.run(app, &job).await?;
-    tell_home(app, &undo.key, home);
+    invalidate_working_copy(app, &undo.key, home);
     Ok(())
 }

@@ -14,10 +14,10 @@ const SILENCE_SLACK_MS: u64 = 5_000;
 
 /// Each machine's last report to this controller. Times are cluster times.
 #[derive(Debug, Clone, Default)]
-pub struct MachineReports(Arc<Mutex<Received>>);
+pub struct MachineReports(Arc<Mutex<ReceivedReports>>);
 
 #[derive(Debug, Default)]
-struct Received {
+struct ReceivedReports {
     /// The time and content of each report, by the digest of the machine's token.
     reports: HashMap<String, (u64, MachineReport)>,
     /// Since when this controller has been able to receive reports.
@@ -26,7 +26,7 @@ struct Received {
     machines: usize,
 }
 
-impl Received {
+impl ReceivedReports {
     fn interval_ms(&self) -> u64 {
         (self.machines.max(self.reports.len()) as u64 * REPORT_MS_PER_MACHINE).max(REPORT_MS_MIN)
     }

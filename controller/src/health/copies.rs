@@ -1,6 +1,6 @@
 //! Judges the controllers' replicas of the built-in store.
 
-use super::some_of;
+use super::join_first_few;
 use holdfast_api::files_copies::FilesStatus;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_copies::shortfall;
@@ -29,7 +29,7 @@ pub fn judge(status: &FilesStatus, may_see_keys: bool) -> Health {
     {
         let names: BTreeSet<&String> = status.controllers.iter().flat_map(|copy| &copy.lost).collect();
         let names = if may_see_keys {
-            format!(" ({})", some_of(names.into_iter().cloned(), ", "))
+            format!(" ({})", join_first_few(names.into_iter().cloned(), ", "))
         } else {
             String::new()
         };

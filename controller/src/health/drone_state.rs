@@ -118,7 +118,7 @@ pub fn shown_drones<R: ReadState>(
 ) -> Result<BTreeMap<i32, DroneRecord>, StateError> {
     let ceiling_ms = view.cluster()?.map_or(0, |cluster| cluster.ceiling_ms());
     let mut drones = BTreeMap::new();
-    view.each_drone_heard(now_ms.saturating_sub(DRONE_SHOWN_MS.max(ceiling_ms)), |id, drone| {
+    view.each_recent_drone(now_ms.saturating_sub(DRONE_SHOWN_MS.max(ceiling_ms)), |id, drone| {
         let is_gone = drone.stopping || now_ms.saturating_sub(drone.heard_at_ms()) > DRONE_SHOWN_MS;
         if drone.backend_count > 0 || !(is_gone || has_left(&drone, now_ms)) {
             drones.insert(id, drone);

@@ -179,7 +179,7 @@ impl Fleet {
             fleet.read_outdated(view)?;
         }
         let drones = DroneList::read(view, now_ms)?;
-        let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
+        let mut page = view.keys_with_rules(&[], SCAN_ROWS)?;
         let mut checked = 0;
         let has_due_alarms = view.alarm_counts()?.rung > 0;
         while let Some(after) = page.last().map(|(key, _)| row_keys::pair(&key.namespace, &key.name)) {
@@ -202,7 +202,7 @@ impl Fleet {
                     None => {}
                 }
             }
-            page = view.ruled_keys(&after, SCAN_ROWS)?;
+            page = view.keys_with_rules(&after, SCAN_ROWS)?;
         }
         Ok(fleet)
     }
@@ -278,7 +278,7 @@ impl Fleet {
             recorded.iter().filter(|(_, store)| store.handover(now_ms, level, None) == Handover::Overdue);
         let awaited: BTreeSet<&String> = overdue.flat_map(|(_, store)| &store.awaited).collect();
         if !awaited.is_empty() {
-            view.each_drone_heard(0, |_, drone| {
+            view.each_recent_drone(0, |_, drone| {
                 if drone.data_id.as_ref().is_some_and(|data_id| awaited.contains(data_id)) {
                     self.late_drones.push(drone.name);
                 }

@@ -2,7 +2,7 @@
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{CHECKED_KEYS_MAX, FailedVersion, Fleet, KeySample, TemplateNeeds};
-use super::{first_of_each_kind, some_of};
+use super::{first_of_each_kind, join_first_few};
 use crate::drones::clock_census::SuspectController;
 use crate::drones::launch_needs::may_mount;
 use crate::files::status::RAISE_WATCHES;
@@ -37,7 +37,7 @@ pub fn judge(fleet: &Fleet) -> Health {
         if !demoted.is_empty() {
             let message = format!(
                 "starts that worked elsewhere failed on drone {name}, so it seldom gets {}",
-                some_of(demoted, ", ")
+                join_first_few(demoted, ", ")
             );
             notes.push(Finding::of(Kind::DroneDemoted, message));
         }
@@ -273,7 +273,7 @@ fn none_ready(name: &str, pool: &Pool) -> Option<Finding> {
             .into_iter()
             .filter(|state| count(state) > 0)
             .map(|state| format!("{} {state}", count(state)));
-        let why = if pool.is_empty() { "none is connected".to_owned() } else { some_of(each, ", ") };
+        let why = if pool.is_empty() { "none is connected".to_owned() } else { join_first_few(each, ", ") };
         Finding::of(Kind::NoDroneReady, format!("no drone of {name} is ready ({why})"))
             .with_advice("start a drone, or see `holdfast drones list`")
     })
@@ -298,11 +298,11 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     }
     let each = storages
         .into_iter()
-        .map(|(storage, names)| format!("{} ({})", some_of(names, ", "), storage.unwrap_or("none")));
+        .map(|(storage, names)| format!("{} ({})", join_first_few(names, ", "), storage.unwrap_or("none")));
     let message = format!(
         "the drones of {name} are not known to share one --mount-base, so a key's `mount` may be empty or stale after it moves \
          between {}",
-        some_of(each, "; ")
+        join_first_few(each, "; ")
     );
     Some(
         Finding::of(Kind::SeparateMountBases, message)
@@ -321,10 +321,10 @@ fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     if stores.len() < 2 {
         return None;
     }
-    let each = stores.into_iter().map(|(store, names)| format!("{store} ({})", some_of(names, ", ")));
+    let each = stores.into_iter().map(|(store, names)| format!("{store} ({})", join_first_few(names, ", ")));
     let message = format!(
         "the drones of {name} offer different stores, and a key starts only on those with its own: {}",
-        some_of(each, "; ")
+        join_first_few(each, "; ")
     );
     Some(Finding::of(Kind::SeparateFilesStores, message).with_advice("check their --files-store"))
 }

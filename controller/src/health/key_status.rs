@@ -97,7 +97,7 @@ fn why_free<R: ReadState>(
     };
     let key = KeyConfig { tag, ..key.clone() };
     let refusal = match template {
-        None => why_unavailable(view, &key, now_ms)?.or(view.backs_off(&key, now_ms)?),
+        None => why_unavailable(view, &key, now_ms)?.or(view.backoff_refusal(&key, now_ms)?),
         Some(name) => {
             match view.start_decision(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
                 StartDecision::Free(record) => {

@@ -52,7 +52,7 @@ impl EndedLock<'_> {
     pub fn shown(&self, outages: &Outages, lease: &LeaseConfig) -> EndedHolder {
         // The longest outage that a holder survives if it renews on time.
         let survived_ms = lease.soft_terminate_ms.saturating_sub(lease.renew_ms);
-        let (outage_ms, is_complete) = outages.before_end_of(self);
+        let (outage_ms, is_complete) = outages.outages_before_end(self);
         let is_blamed = outage_ms > 0 && outage_ms + SLACK_MS >= survived_ms;
         let (end, words) = match self.end {
             LockEnd::Released => ("released", "released"),
@@ -110,7 +110,7 @@ impl Outages {
     }
 
     /// Returns the total length of the outages during the last ttl of `lock`, and whether all are known.
-    fn before_end_of(&self, lock: &EndedLock) -> (u64, bool) {
+    fn outages_before_end(&self, lock: &EndedLock) -> (u64, bool) {
         let time_of_day = |ms| self.clock.time_at(ClusterTime::from_ms(ms)).map_or(ms, |time| time.wall_ms());
         let ended_ms = time_of_day(lock.held.end);
         let acquired_ms = time_of_day(lock.held.start);

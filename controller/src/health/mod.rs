@@ -103,7 +103,7 @@ pub fn unreadable(why: impl std::fmt::Display) -> Health {
 }
 
 /// Joins the first [`NAMED_MAX`] items of `all`, followed by "and N more".
-fn some_of(all: impl IntoIterator<Item = String>, separator: &str) -> String {
+fn join_first_few(all: impl IntoIterator<Item = String>, separator: &str) -> String {
     let mut all = all.into_iter();
     let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).collect();
     let more = all.count();

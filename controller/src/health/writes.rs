@@ -1,6 +1,6 @@
 //! Reports failing writes and recent pauses of writes.
 
-use super::some_of;
+use super::join_first_few;
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_api::http::WritePause;
@@ -27,7 +27,7 @@ pub fn history(pauses: &[WritePause], now: WallTime) -> Health {
     let describe = |pause: &WritePause| {
         format!("for {} s until {}", pause.length_ms / 1_000, rfc3339(pause.ended_at / 1_000 * 1_000))
     };
-    let listed = some_of(recent.map(describe), ", ");
+    let listed = join_first_few(recent.map(describe), ", ");
     let note =
         (!listed.is_empty()).then(|| Finding::of(Kind::WritesPaused, format!("writes paused {listed}")));
     Health::new(Vec::new(), Vec::from_iter(note))

@@ -11,7 +11,7 @@ use super::endpoints::{self, Endpoint, Users};
 use super::request_log::NamedRequest;
 use crate::app::{App, http_client};
 use crate::error::Failure;
-use crate::limits::large_requests::{may_be_large, take_turns};
+use crate::limits::large_requests::{may_be_large, serve_throttled};
 use crate::limits::pace::Paces;
 use crate::limits::transfers::is_object_path;
 use crate::reporting::audit::{Act, AuditLog, shown_body};
@@ -113,7 +113,7 @@ pub fn open(paths: Router) -> Router {
         let paces = paces.clone();
         async move {
             paces.begin(&request).await;
-            from_any_page(request, |request| next.run(request)).await
+            allow_any_origin(request, |request| next.run(request)).await
         }
     }))
 }
@@ -121,8 +121,8 @@ pub fn open(paths: Router) -> Router {
 async fn admitted(guard: Arc<Guard>, request: Request, next: Next) -> Response {
     guard.paces.begin(&request).await;
     let is_large = may_be_large(&request);
-    let serve = |request| from_any_page(request, |request| authorised(&guard, request, next));
-    if is_large { Box::pin(take_turns(request, serve)).await } else { serve(request).await }
+    let serve = |request| allow_any_origin(request, |request| authorised(&guard, request, next));
+    if is_large { Box::pin(serve_throttled(request, serve)).await } else { serve(request).await }
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
@@ -163,7 +163,7 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
         named.log(&mut response);
     }
     if let Some(app) = &guard.app {
-        super::name_leader(app, &mut response);
+        super::add_leader_headers(app, &mut response);
     }
     guard.finish(role, response)
 }
@@ -180,7 +180,7 @@ impl Guard {
 }
 
 /// An administrative request's audit entry. It is written on drop, even if the client disconnects.
-struct Audited {
+struct AuditGuard {
     audit: AuditLog,
     caller: Caller,
     address: Option<String>,
@@ -190,7 +190,7 @@ struct Audited {
     body: ReadBody,
 }
 
-impl Audited {
+impl AuditGuard {
     fn new(audit: AuditLog, caller: Caller, request: &Parts) -> Self {
         let from = request.extensions.get::<ConnectInfo<SocketAddr>>();
         Self {
@@ -206,7 +206,7 @@ impl Audited {
     }
 }
 
-impl Drop for Audited {
+impl Drop for AuditGuard {
     fn drop(&mut self) {
         // Omit bodies that may hold secrets: those of certain paths, and all invalid ones.
         let has_secrets = ["/ctrl/templates/", "/ctrl/key/env", "/ctrl/certificates"]
@@ -231,7 +231,7 @@ impl Drop for Audited {
 
 async fn audited(audit: AuditLog, caller: Caller, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
-    let mut act = Audited::new(audit, caller, &parts);
+    let mut act = AuditGuard::new(audit, caller, &parts);
     parts.extensions.insert(act.body.clone());
     let response = next.run(Request::from_parts(parts, body)).await;
     let refused = response.extensions().get::<ApiErrorKind>();
@@ -336,7 +336,7 @@ async fn authorise<'a>(
                 if !users.are_audited() {
                     return Err(failure.into());
                 }
-                let mut act = Audited::new(guard.audit.clone(), token.into(), request);
+                let mut act = AuditGuard::new(guard.audit.clone(), token.into(), request);
                 act.outcome = format!("{:?}", failure.kind);
                 return Err(Refused::Recorded(failure, act.request_id.clone()));
             }
@@ -409,7 +409,7 @@ fn forwarded(headers: &HeaderMap, path: &str) -> HeaderMap {
 }
 
 /// Handles CORS, so that scripts of any origin can use `/pub`.
-async fn from_any_page<F: Future<Output = Response>>(
+async fn allow_any_origin<F: Future<Output = Response>>(
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// How long a replica's view of revoked tokens may be stale. Administrative requests always catch up.
-const TRUSTED_FOR: Duration = Duration::from_secs(10);
+const TOKEN_STALENESS_MAX: Duration = Duration::from_secs(10);
 /// How long a controller may take to catch up before it refuses a request. An election takes less.
 const CATCH_UP_DEADLINE: Duration = Duration::from_secs(5);
 /// The shorter deadline after a failed catch-up, so that clients fail over quickly.
@@ -84,7 +84,7 @@ impl KnownTokens {
             // Accept stale tokens here, so that members and the leader can be looked up in an outage.
             Users::All => {}
             _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
-            _ => self.catch_up(TRUSTED_FOR).await?,
+            _ => self.catch_up(TOKEN_STALENESS_MAX).await?,
         }
         let mut found = self.look_up(&digest)?;
         if found.is_none() && !users.are_audited() {
@@ -174,7 +174,7 @@ pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(),
     let known = request.extensions.get::<Arc<KnownTokens>>();
     let token = request.extensions.get::<Caller>().and_then(Caller::token);
     let (Some(known), Some(token)) = (known, token) else { return Ok(()) };
-    known.catch_up(if is_administrative { Duration::ZERO } else { TRUSTED_FOR }).await?;
+    known.catch_up(if is_administrative { Duration::ZERO } else { TOKEN_STALENESS_MAX }).await?;
     if known.look_up(&token.digest)?.is_none() {
         let message =
             "the access token was revoked or expired while the body was being sent; nothing was done";

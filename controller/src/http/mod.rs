@@ -46,7 +46,7 @@ fn no_such_method(request: &Parts) -> Failure {
 }
 
 /// Adds headers with the leader's URL and the membership version to `response`, if a leader is known.
-fn name_leader(app: &App, response: &mut Response) {
+fn add_leader_headers(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
     if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
         response.headers_mut().insert(LEADER_HEADER, value);

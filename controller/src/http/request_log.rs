@@ -45,7 +45,7 @@ pub fn log_answer(
     status: StatusCode,
     refusal: Option<ApiErrorKind>,
 ) {
-    if !request_id.starts_with(CLAIM_ID_PREFIX) && log_budget::take_line() {
+    if !request_id.starts_with(CLAIM_ID_PREFIX) && log_budget::may_log_line() {
         let what = format!("{method} {path}");
         let code = refusal.map(tracing::field::debug);
         tracing::info!(target: "holdfast::request", request_id, what, status = status.as_u16(), code, "answered");

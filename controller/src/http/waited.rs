@@ -12,7 +12,7 @@ pub struct Waited(pub Option<u64>);
 
 impl Waited {
     /// Returns how many milliseconds of the total `wait_ms` this attempt may wait.
-    pub fn share_of(self, wait_ms: u64) -> u64 {
+    pub fn attempt_wait_ms(self, wait_ms: u64) -> u64 {
         match self.0 {
             Some(waited_ms) => wait_ms.saturating_sub(waited_ms).min(WAIT_SLICE_MS),
             None => wait_ms.min(WAIT_MS_MAX),
@@ -45,7 +45,7 @@ mod tests {
             (Some(3_000), 5_000, 2_000),
             (Some(u64::MAX), 5_000, 0),
         ] {
-            assert_eq!(Waited(waited).share_of(whole), share, "{waited:?} of {whole}");
+            assert_eq!(Waited(waited).attempt_wait_ms(whole), share, "{waited:?} of {whole}");
         }
     }
 }

@@ -100,7 +100,7 @@ impl Fanout {
         saved
     }
 
-    /// Drops all events before `number`. Readers that still need them get [`Taken::Behind`].
+    /// Drops all events before `number`. Readers that still need them get [`FanoutRead::Behind`].
     pub fn skip_to(&self, number: u64) {
         let mut ring = self.0.lock();
         let end = ring.end();
@@ -109,7 +109,7 @@ impl Fanout {
         ring.first = number;
     }
 
-    /// Disconnects all current readers, which then get [`Taken::Closed`].
+    /// Disconnects all current readers, which then get [`FanoutRead::Closed`].
     pub fn close_readers(&self) {
         let cursors = std::mem::take(&mut self.0.lock().cursors);
         cursors.values().flat_map(HashMap::values).for_each(|cursor| cursor.wake.notify_one());
@@ -128,7 +128,7 @@ impl Fanout {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub enum Taken {
+pub enum FanoutRead {
     Events {
         matching: Vec<Arc<FeedEvent>>,
         /// Id of the last event that the reader has passed, whether it matched or not.
@@ -150,19 +150,19 @@ pub struct FanoutReader {
 }
 
 impl FanoutReader {
-    pub fn take(&self) -> Taken {
+    pub fn take(&self) -> FanoutRead {
         let mut ring = self.fanout.0.lock();
         let end = ring.end();
         let Ring { first, events, cursors, .. } = &mut *ring;
         let Some(cursor) = cursors.get_mut(&self.filter.namespace).and_then(|all| all.get_mut(&self.id))
         else {
-            return Taken::Closed;
+            return FanoutRead::Closed;
         };
         if !cursor.is_due {
             cursor.next = cursor.next.max(end);
         }
         if cursor.next < *first {
-            return Taken::Behind { next: cursor.next, first: *first };
+            return FanoutRead::Behind { next: cursor.next, first: *first };
         }
         // Clamp to the end, since a new reader can be ahead of the writer.
         let mut offset = (cursor.next.min(end) - *first) as usize;
@@ -182,10 +182,10 @@ impl FanoutReader {
             cursor.wake.notify_one();
         }
         let passed = offset.checked_sub(1).and_then(|last| events.get(last)?.id());
-        Taken::Events { matching, passed, is_at_end: !cursor.is_due }
+        FanoutRead::Events { matching, passed, is_at_end: !cursor.is_due }
     }
 
-    /// Moves the cursor to event `next`, after [`Taken::Behind`].
+    /// Moves the cursor to event `next`, after [`FanoutRead::Behind`].
     pub fn seek(&self, next: u64) {
         let mut ring = self.fanout.0.lock();
         if let Some(cursor) =
@@ -245,7 +245,7 @@ mod tests {
         fn drain(&self) -> Vec<u64> {
             let mut numbers = Vec::new();
             while self.is_woken() {
-                let Taken::Events { matching, .. } = self.0.take() else { panic!("no events") };
+                let FanoutRead::Events { matching, .. } = self.0.take() else { panic!("no events") };
                 numbers.extend(matching.iter().map(|event| event.id().unwrap().index));
             }
             numbers
@@ -260,7 +260,7 @@ mod tests {
         push(&fanout, "busy", 1_000);
         assert!(!quiet.iter().any(Probe::is_woken));
         let passed = Some(KeyPosition { index: 999, sub: 0 });
-        assert_eq!(quiet[1].0.take(), Taken::Events { matching: Vec::new(), passed, is_at_end: true });
+        assert_eq!(quiet[1].0.take(), FanoutRead::Events { matching: Vec::new(), passed, is_at_end: true });
         push(&fanout, "quiet", 1);
         assert_eq!(quiet[0].drain(), [1_000]);
         drop(quiet);
@@ -284,7 +284,7 @@ mod tests {
         assert_eq!(slow.drain(), Vec::from_iter(0..50));
         push(&fanout, "", 150);
         assert!(slow.is_woken());
-        assert_eq!(slow.0.take(), Taken::Behind { next: 50, first: 100 });
+        assert_eq!(slow.0.take(), FanoutRead::Behind { next: 50, first: 100 });
         slow.0.seek(110);
         assert_eq!(slow.drain(), Vec::from_iter(110..200));
     }
@@ -297,11 +297,11 @@ mod tests {
         assert!(early.drain().is_empty() && ahead.drain().is_empty());
         fanout.skip_to(20);
         assert!(early.is_woken());
-        assert_eq!(early.0.take(), Taken::Behind { next: 10, first: 20 });
+        assert_eq!(early.0.take(), FanoutRead::Behind { next: 10, first: 20 });
         push(&fanout, "", 7);
         assert_eq!(ahead.drain(), [25, 26]);
         fanout.close_readers();
         assert!(ahead.is_woken());
-        assert_eq!(ahead.0.take(), Taken::Closed);
+        assert_eq!(ahead.0.take(), FanoutRead::Closed);
     }
 }

@@ -17,7 +17,7 @@ pub use fanout::KeyFilter;
 
 use crate::wakeups::{Topic, Wakeups};
 use events::{key_event, renewal_event};
-use fanout::{Fanout, FanoutReader, TAKEN_MAX, Taken};
+use fanout::{Fanout, FanoutRead, FanoutReader, TAKEN_MAX};
 use holdfast_api::watch::KeyPosition;
 use holdfast_keys::{KeyEventReads, Renewal};
 use holdfast_raft_store::{RenewalsWanted, Store};
@@ -184,16 +184,16 @@ impl FeedReader {
     /// Takes the next few events, if any, and advances the position.
     pub fn take(&mut self) -> Result<Vec<Arc<FeedEvent>>, FeedError> {
         let (mut taken, passed, is_at_end) = match self.events.take() {
-            Taken::Events { matching, passed, is_at_end } => (matching, passed, is_at_end),
-            Taken::Behind { next, .. } => return self.take_stored(next),
-            Taken::Closed => return Err(FeedError::Unreadable),
+            FanoutRead::Events { matching, passed, is_at_end } => (matching, passed, is_at_end),
+            FanoutRead::Behind { next, .. } => return self.take_stored(next),
+            FanoutRead::Closed => return Err(FeedError::Unreadable),
         };
         self.position = passed.map_or(self.position, |passed| passed.max(self.position));
         if is_at_end && let Some((renewals, _)) = &self.renewals {
             match renewals.take() {
-                Taken::Events { matching, .. } => taken.extend(matching),
-                Taken::Behind { first, .. } => renewals.seek(first),
-                Taken::Closed => return Err(FeedError::Unreadable),
+                FanoutRead::Events { matching, .. } => taken.extend(matching),
+                FanoutRead::Behind { first, .. } => renewals.seek(first),
+                FanoutRead::Closed => return Err(FeedError::Unreadable),
             }
         }
         Ok(taken)

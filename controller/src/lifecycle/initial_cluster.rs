@@ -5,7 +5,7 @@
 
 use crate::secrets::access_secrets;
 use crate::settings::config::{Access, Settings};
-use crate::settings::expected::{Expected, Members};
+use crate::settings::expected::{BootstrapFlags, Members};
 use holdfast_api::FieldError;
 use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long the first member waits before `cluster init`. If a cluster already exists although all listed
 /// members have empty disks, it has this time to dial this address.
-const LISTEN_FIRST: Duration = Duration::from_secs(2);
+const INIT_DELAY: Duration = Duration::from_secs(2);
 /// Timeout of one read or membership change.
 const DEADLINE: Duration = Duration::from_secs(5);
 
 /// On the lowest-id member, runs `cluster init` once all members wait. Dropped on becoming a member.
 pub async fn form(waiting: &Waiting, settings: &Settings) -> ! {
-    if let Some(members) = settings.expected.led_members()
+    if let Some(members) = settings.expected.members_if_founder()
         && let Err(why) = repeat_init(waiting, settings, members).await
     {
         tracing::warn!(
@@ -43,7 +43,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
     let lease = settings.expected.lease.unwrap_or_default();
     let request = InitRequest { members: members.for_init(), lease, max_ttl_ms: None, admin_digest };
     let mut logged = None;
-    tokio::time::sleep(LISTEN_FIRST).await;
+    tokio::time::sleep(INIT_DELAY).await;
     while !waiting.is_expected() {
         match waiting.init(&request).await {
             Ok(_) | Err(InitError::AlreadyInitialised { .. }) => return Ok(()),
@@ -63,7 +63,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
 }
 
 /// Adds missing listed members after a restore. Resolves only if the cluster contradicts the flags.
-pub async fn watch(store: &Store, expected: &Expected) -> FieldError {
+pub async fn watch(store: &Store, expected: &BootstrapFlags) -> FieldError {
     if let Err(wrong) = expected.check(store) {
         return wrong;
     }
@@ -76,7 +76,7 @@ pub async fn watch(store: &Store, expected: &Expected) -> FieldError {
             if let Err(wrong) = expected.check(store) {
                 return wrong;
             }
-            let led = if restored.is_some() { expected.led_members() } else { None };
+            let led = if restored.is_some() { expected.members_if_founder() } else { None };
             let listed = led.into_iter().flat_map(Members::iter);
             let missing: Vec<_> = listed.filter(|(id, _)| !used.contains(**id)).collect();
             if missing.is_empty() {

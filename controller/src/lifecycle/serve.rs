@@ -140,7 +140,7 @@ pub async fn serve_on(
         app.turns.clone(),
         crate::routes::locks::serve_forwarded_waits(&app),
     );
-    spawn_until(&app.tasks, &stopping, crate::starts::keep_keys(app.clone()));
+    spawn_until(&app.tasks, &stopping, crate::starts::run_start_loop(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::acme::order_certificates(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::acme::watch_dns(app.clone()));
     spawn_until(&app.tasks, &stopping, crate::health::visits::follow_reports(app.clone()));

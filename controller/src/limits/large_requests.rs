@@ -27,7 +27,7 @@ static TURN: Semaphore = Semaphore::const_new(1);
 /// A separate permit for batched lock renewals, so that a flood of other requests cannot expire locks.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
-/// Returns true if the request's body may be large enough to need [`take_turns`].
+/// Returns true if the request's body may be large enough to need [`serve_throttled`].
 pub fn may_be_large(request: &Request) -> bool {
     let path = request.uri().path();
     let bytes_max = if path == batch::PATH { SMALL_BATCH_BYTES_MAX } else { SMALL_BYTES_MAX };
@@ -36,16 +36,16 @@ pub fn may_be_large(request: &Request) -> bool {
 }
 
 /// Runs `serve` with throttling, for a request that [may be large](may_be_large).
-pub async fn take_turns<F: Future<Output = Response>>(
+pub async fn serve_throttled<F: Future<Output = Response>>(
     request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
     let turn = if request.uri().path() == "/ctrl/key/renew-round" { &ROUNDS_TURN } else { &TURN };
     if request.body().size_hint().exact().is_some() {
-        return in_turns(turn, &AtomicUsize::new(usize::MAX), serve(request)).await;
+        return poll_throttled(turn, &AtomicUsize::new(usize::MAX), serve(request)).await;
     }
     let read = Arc::new(AtomicUsize::new(0));
-    in_turns(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
+    poll_throttled(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
 }
 
 /// Counts a body's bytes. Yields once it proves large, so that parsing waits for the throttle's permit.
@@ -63,7 +63,7 @@ fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
 }
 
 /// Runs `work`. Once `read` shows a large body, each poll takes the `turn` permit.
-async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
+async fn poll_throttled<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
         let is_large = read.load(Ordering::Relaxed) > SMALL_BYTES_MAX;
@@ -91,7 +91,7 @@ mod tests {
         let turn = Box::leak(Box::new(Semaphore::new(1)));
         let large = AtomicUsize::new(SMALL_BYTES_MAX + 1);
         let (send, body) = tokio::sync::oneshot::channel();
-        let mut slow = in_turns(turn, &large, body).boxed();
+        let mut slow = poll_throttled(turn, &large, body).boxed();
         assert!((&mut slow).now_or_never().is_none());
         let other = turn.acquire().await.unwrap();
         send.send(7).unwrap();
@@ -106,7 +106,8 @@ mod tests {
         for (bytes, ends) in [(SMALL_BYTES_MAX, true), (SMALL_BYTES_MAX + 1, false)] {
             let read = Arc::new(AtomicUsize::new(0));
             let body = Body::from_stream(futures::stream::iter([Ok::<_, std::io::Error>(vec![0; bytes])]));
-            let parsed = in_turns(turn, &read, axum::body::to_bytes(counted(body, read.clone()), usize::MAX));
+            let parsed =
+                poll_throttled(turn, &read, axum::body::to_bytes(counted(body, read.clone()), usize::MAX));
             assert_eq!(tokio::time::timeout(PAUSE_MAX, parsed).await.is_ok(), ends, "{bytes} bytes");
         }
     }

@@ -27,7 +27,7 @@ impl Budget {
 }
 
 /// Returns true if the rate limit allows one more line about a request.
-pub fn take_line() -> bool {
+pub fn may_log_line() -> bool {
     let number = BUDGET.lock().count(Instant::now());
     if number == LINES_MAX + 1 {
         tracing::info!(target: "holdfast::request", "too many requests have ids: the others of this second are not logged");

@@ -1,7 +1,7 @@
 //! Batches many drone sessions' renewals, reports and acknowledgements into one entry per [`Lane`].
 
 use super::collector::{self, Collector, Tasks};
-use super::{Proposer, until_known};
+use super::{Proposer, retry_until_known};
 use holdfast_raft_store::{Lane, ProposeError};
 use holdfast_state::drones::FromDrone;
 use holdfast_state::entry::Outcome;
@@ -54,7 +54,7 @@ impl Batcher {
 
     /// Proposes an idempotent command, retrying until its outcome is known.
     pub async fn propose(&self, command: impl Fn() -> FromDrone, urgency: Urgency) -> ProposeResult {
-        until_known(|| self.propose_once(command(), urgency)).await
+        retry_until_known(|| self.propose_once(command(), urgency)).await
     }
 }
 

@@ -55,7 +55,7 @@ impl Proposals {
 pub struct Proposer {
     store: Store,
     metrics: Metrics,
-    contact: Arc<Mutex<Contact>>,
+    contact: Arc<Mutex<LeaderContact>>,
 }
 
 impl Proposer {
@@ -89,7 +89,7 @@ impl Proposer {
     }
 
     pub async fn propose_until_known(&self, command: &Command) -> Result<Answer, ProposeError> {
-        until_known(|| self.propose(command.clone(), None, DEADLINE)).await
+        retry_until_known(|| self.propose(command.clone(), None, DEADLINE)).await
     }
 
     /// Returns how long this replica has lagged behind an entry that the leader reported as applied.
@@ -104,7 +104,9 @@ impl Proposer {
 }
 
 /// Retries an idempotent proposal until its outcome is known. Fails if it can never be proposed.
-async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: impl Fn() -> F) -> F::Output {
+async fn retry_until_known<T, F: Future<Output = Result<T, ProposeError>>>(
+    propose: impl Fn() -> F,
+) -> F::Output {
     loop {
         match propose().await {
             known @ (Ok(_) | Err(ProposeError::TooLarge(..) | ProposeError::Stopped(_))) => return known,
@@ -115,7 +117,7 @@ async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: im
 
 /// Tracks from proposals' results whether the leader is reachable and whether this replica lags.
 #[derive(Debug, Default)]
-struct Contact {
+struct LeaderContact {
     /// The first and the last failure since a proposal succeeded.
     failing: Option<(Instant, Instant)>,
     /// The applied index when a proposal last failed while this replica was the leader.
@@ -126,7 +128,7 @@ struct Contact {
     missing: Option<(u64, Instant)>,
 }
 
-impl Contact {
+impl LeaderContact {
     fn failed(&mut self, now: Instant) {
         let first = self.failing.map_or(now, |(first, _)| first);
         self.failing = Some((first, now));
@@ -166,7 +168,7 @@ mod tests {
     fn a_leader_is_failing_only_while_it_applies_nothing() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut contact = Contact::default();
+        let mut contact = LeaderContact::default();
         for (applied, seconds, since) in [(10, 0, 0), (11, 2, 2), (11, 4, 2), (12, 6, 6)] {
             contact.failed_as_leader(applied, at(seconds));
             assert_eq!(contact.failing, Some((at(since), at(seconds))));
@@ -177,7 +179,7 @@ mod tests {
     fn a_replica_is_behind_only_while_it_lacks_an_entry_that_was_named() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut contact = Contact::default();
+        let mut contact = LeaderContact::default();
         assert_eq!(contact.behind_for(0, at(0)), Duration::ZERO);
         contact.answered(10, at(0));
         contact.answered(12, at(500));

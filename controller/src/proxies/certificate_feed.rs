@@ -108,7 +108,7 @@ pub async fn run(
     let mut responses = status.subscribe();
     let mut changes = app.wakeups.subscribe(Topic::Tls);
     // Catch up first, or a lagging replica could roll back the proxy's certificates.
-    app.read_when_possible().await.map_err(End::go_elsewhere)?;
+    app.read_when_possible().await.map_err(End::try_other_controller)?;
     let mut position = FeedPosition::resume(&app.store.local().view, cursor.as_deref())?;
     loop {
         let update = position.advance(&app.store.local().view)?;
@@ -116,9 +116,13 @@ pub async fn run(
             changes.changed().await;
             continue;
         };
-        let text = serde_json::to_string(&MessageToProxy::Certificates(update)).map_err(End::go_elsewhere)?;
+        let text = serde_json::to_string(&MessageToProxy::Certificates(update))
+            .map_err(End::try_other_controller)?;
         status.send_modify(|status| status.behind_since = Some(Instant::now()));
         out.send(Message::Text(text.into())).await.map_err(|_| End::Gone)?;
-        responses.wait_for(|status| status.behind_since.is_none()).await.map_err(End::go_elsewhere)?;
+        responses
+            .wait_for(|status| status.behind_since.is_none())
+            .await
+            .map_err(End::try_other_controller)?;
     }
 }

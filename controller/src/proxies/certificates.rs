@@ -21,7 +21,14 @@ pub async fn ask(
 ) -> Result<Option<CertManagerResponse>, End> {
     let ask = async |request| {
         let command = Command::Certificate { cluster, proxy, request };
-        match app.proposals.proposer.propose_until_known(&command).await.map_err(End::go_elsewhere)?.outcome {
+        match app
+            .proposals
+            .proposer
+            .propose_until_known(&command)
+            .await
+            .map_err(End::try_other_controller)?
+            .outcome
+        {
             Outcome::Updated(accepted) => Ok::<_, End>(accepted),
             other => {
                 tracing::error!(?other, "a request for a certificate has an unexpected outcome");

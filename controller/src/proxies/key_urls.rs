@@ -119,7 +119,11 @@ async fn follow(
 ) -> Result<Found, End> {
     let token = if question.token.is_empty() {
         let names = app.names.borrow().clone();
-        token_of_host(&app.read_when_possible().await.map_err(End::go_elsewhere)?, &names, question.host)?
+        token_of_host(
+            &app.read_when_possible().await.map_err(End::try_other_controller)?,
+            &names,
+            question.host,
+        )?
     } else {
         KeyToken::read(super::routes::token_secret(app).await?, question.token).ok_or(NoRoute::Unknown)
     };
@@ -133,7 +137,7 @@ async fn follow(
     let mut awaited: Option<(String, Subscription)> = None;
     let mut point = match search.ends_at {
         Some(_) => app.store.local(),
-        None => app.read_when_possible().await.map_err(End::go_elsewhere)?,
+        None => app.read_when_possible().await.map_err(End::try_other_controller)?,
     };
     loop {
         let names = app.names.borrow().clone();
@@ -257,7 +261,7 @@ fn decide<R: ReadState>(
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
     // Also accept the cluster of a running backend, which stays there when its template moves.
-    if !is_own_host || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?) {
+    if !is_own_host || !(proxy.serves(&cluster) || is_held_in_cluster(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }
     if question.verb == Verb::Check {
@@ -345,7 +349,11 @@ fn decide<R: ReadState>(
 }
 
 /// Returns true if a backend of the proxy's cluster holds the key.
-fn runs_at<R: ReadState>(view: &View<R>, key: &KeyConfig, proxy: &AskingProxy) -> Result<bool, StateError> {
+fn is_held_in_cluster<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    proxy: &AskingProxy,
+) -> Result<bool, StateError> {
     let held = view.key(&key.namespace, &key.name)?;
     let backend = held.as_ref().and_then(|held| held.backend_id()).map_or(Ok(None), |id| view.backend(id))?;
     Ok(backend.is_some_and(|backend| proxy.serves(&backend.cluster)))
@@ -360,7 +368,7 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
 fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
     // The proxy treats `Exited` like a refused connection, and retries requests that are safe to retry.
-    if last.was_ready() && last.ended_unasked() {
+    if last.was_ready() && last.ended_by_itself() {
         return Some(NoRoute::Exited);
     }
     let keeps_failing = has_failed(last, version) && last.never_ready() >= NEVER_READY_MAX;

@@ -34,9 +34,9 @@ enum Route {
 pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     if app.cluster().await.is_err() {
         // Wait for a leader, since this replica has just started or the cluster has none.
-        app.read_when_possible().await.map_err(End::go_elsewhere)?;
+        app.read_when_possible().await.map_err(End::try_other_controller)?;
     }
-    Ok(&app.cluster().await.map_err(End::go_elsewhere)?.token_secret)
+    Ok(&app.cluster().await.map_err(End::try_other_controller)?.token_secret)
 }
 
 /// Resolves the token `text` to a route, waiting until its backend is ready or terminating.
@@ -45,7 +45,7 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     let Some(token) = connection_token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Subscribe before the first read, so that no change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
-    let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
+    let mut point = app.read_when_possible().await.map_err(End::try_other_controller)?;
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {

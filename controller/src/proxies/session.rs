@@ -108,17 +108,17 @@ enum Done {
 
 /// Whether a backend is live, according to this replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Life {
+enum Liveness {
     Unknown,
     Lives { has_idle_limit: bool },
     Ended,
 }
 
-fn life(backend: Option<&BackendRecord>) -> Life {
+fn life(backend: Option<&BackendRecord>) -> Liveness {
     match backend {
-        None => Life::Unknown,
-        Some(backend) if backend.state().status() == BackendStatus::Terminated => Life::Ended,
-        Some(backend) => Life::Lives { has_idle_limit: backend.limits.max_idle_seconds.is_some() },
+        None => Liveness::Unknown,
+        Some(backend) if backend.state().status() == BackendStatus::Terminated => Liveness::Ended,
+        Some(backend) => Liveness::Lives { has_idle_limit: backend.limits.max_idle_seconds.is_some() },
     }
 }
 
@@ -180,7 +180,7 @@ impl ProxySession {
     }
 
     /// Like [`life`], but a backend counts as ended once a newer one has taken its address (invariant 4).
-    fn life_at_address(&mut self, id: &str) -> Result<Life, StateError> {
+    fn life_at_address(&mut self, id: &str) -> Result<Liveness, StateError> {
         let local = self.app.store.local();
         let backend = local.view.backend(id)?;
         // Ignore other clusters' backends, whose networks may use the same addresses.
@@ -192,7 +192,7 @@ impl ProxySession {
                 || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS
             {
                 if older.backend == id {
-                    return Ok(Life::Ended);
+                    return Ok(Liveness::Ended);
                 }
                 self.remove(older.backend);
             }
@@ -204,7 +204,7 @@ impl ProxySession {
         if let Some(lookup) = self.lookups.get_mut(&token) {
             lookup.requests = (lookup.requests + 1).min(ANSWERS_PER_LOOKUP_MAX);
             if let Some(reason) = lookup.reason {
-                self.tell_reason(&token, reason);
+                self.send_wait_reason(&token, reason);
             }
             return;
         }
@@ -237,7 +237,7 @@ impl ProxySession {
     }
 
     /// Notifies the proxy of the reason why the requests for a key URL are waiting.
-    fn tell_reason(&mut self, token: &str, reason: NoRoute) {
+    fn send_wait_reason(&mut self, token: &str, reason: NoRoute) {
         if let Some(lookup) = self.lookups.get_mut(token) {
             lookup.reason = Some(reason);
             self.answers.push_back(MessageToProxy::KeyWaits { token: token.to_owned(), reason });
@@ -250,19 +250,19 @@ impl ProxySession {
             self.app.proxies.visited().lock().add(record, Instant::now());
         }
         match life(record.as_ref()) {
-            Life::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
-            Life::Lives { has_idle_limit: false } => {}
-            Life::Ended => self.remove(backend),
+            Liveness::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
+            Liveness::Lives { has_idle_limit: false } => {}
+            Liveness::Ended => self.remove(backend),
             // Catch up before removing an unknown backend, since this replica may lag.
-            Life::Unknown if self.unknown_keep_alives < UNKNOWN_KEEP_ALIVES_MAX => {
+            Liveness::Unknown if self.unknown_keep_alives < UNKNOWN_KEEP_ALIVES_MAX => {
                 self.unknown_keep_alives += 1;
                 let app = self.app.clone();
                 self.in_flight.push(Box::pin(async move {
-                    app.read_when_possible().await.map_err(End::go_elsewhere)?;
+                    app.read_when_possible().await.map_err(End::try_other_controller)?;
                     Ok(Done::KeepAlive { backend })
                 }));
             }
-            Life::Unknown => {}
+            Liveness::Unknown => {}
         }
         Ok(())
     }
@@ -302,7 +302,7 @@ impl ProxySession {
         self.in_flight.push(Box::pin(async move {
             let _turn = turn.lock().await;
             let check = move || closes::revoked(&app.store.local(), &proxy, holders);
-            let to_close = tokio::task::spawn_blocking(check).await.map_err(End::go_elsewhere)??;
+            let to_close = tokio::task::spawn_blocking(check).await.map_err(End::try_other_controller)??;
             Ok(Done::InUse { to_close })
         }));
     }
@@ -317,7 +317,7 @@ impl ProxySession {
         let (app, cluster) = (self.app.clone(), self.proxy.cluster.clone());
         self.in_flight.push(Box::pin(async move {
             let saved = writes::are_saved(&app, &cluster, &request).await;
-            Ok(Done::Save { id, saved: saved.map_err(|failure| End::go_elsewhere(failure.message))? })
+            Ok(Done::Save { id, saved: saved.map_err(|failure| End::try_other_controller(failure.message))? })
         }));
     }
 
@@ -359,7 +359,7 @@ impl ProxySession {
                 }
             }
             Done::Lookup { token, found: Found::Waits(reason), search } => {
-                self.tell_reason(&token, reason);
+                self.send_wait_reason(&token, reason);
                 self.resume(token, search);
             }
             Done::Lookup { token, found: Found::NoDrone { template, shortage }, search } => {
@@ -377,12 +377,12 @@ impl ProxySession {
             Done::Lookup { token, found: Found::Route(mut route), .. } => {
                 // Recheck that the backend is still live before sending its route (invariant 1).
                 if let Ok(found) = &route
-                    && !matches!(self.life_at_address(&found.backend_id)?, Life::Lives { .. })
+                    && !matches!(self.life_at_address(&found.backend_id)?, Liveness::Lives { .. })
                 {
                     let verb = Question::parse(&token).map(|question| question.verb);
                     if verb == Some(Verb::Start) {
                         // The proxy asks again until the key expires and gets another backend.
-                        self.tell_reason(&token, NoRoute::Ending);
+                        self.send_wait_reason(&token, NoRoute::Ending);
                         self.lookups.remove(&token);
                         self.remove(found.backend_id.clone());
                         return Ok(());
@@ -400,8 +400,8 @@ impl ProxySession {
             Done::KeepAlive { backend } => {
                 self.unknown_keep_alives -= 1;
                 match life(self.record(&backend)?.as_ref()) {
-                    Life::Lives { .. } => self.keep_alive(backend)?,
-                    Life::Ended | Life::Unknown => self.remove(backend),
+                    Liveness::Lives { .. } => self.keep_alive(backend)?,
+                    Liveness::Ended | Liveness::Unknown => self.remove(backend),
                 }
             }
             Done::Save { id, saved } => {
@@ -427,7 +427,7 @@ impl ProxySession {
         let now_ms = self.app.store.local().now_ms;
         match change {
             Ok(Some(backend)) => {
-                if self.life_at_address(&backend)? == Life::Ended {
+                if self.life_at_address(&backend)? == Liveness::Ended {
                     if !self.is_foreign(&backend)? {
                         self.remove(backend.as_ref().to_owned());
                     }
@@ -444,7 +444,7 @@ impl ProxySession {
                     }
                 }
             }
-            Err(RecvError::Closed) => return Err(End::go_elsewhere("this controller has stopped")),
+            Err(RecvError::Closed) => return Err(End::try_other_controller("this controller has stopped")),
         }
         self.followed_until_ms = now_ms;
         Ok(())

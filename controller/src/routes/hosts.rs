@@ -1,6 +1,6 @@
 //! The host names of keys.
 
-use super::keys::{check_files_owner, check_is_callers, check_key};
+use super::keys::{check_files_owner, check_key, check_key_access};
 use crate::app::{App, Consistency};
 use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
@@ -162,7 +162,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     caller.check_start(&app, &template).await?;
     let key = KeyConfig { name, namespace, tag };
     let view = app.read(Consistency::Linearizable).await?.view;
-    check_is_callers(&view, &caller, &key)?;
+    check_key_access(&view, &caller, &key)?;
     let stored = view.template_in(&key.namespace, &template)?;
     let stored = stored.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?.template;
     check_may_change(&caller, &template, Some(&stored))?;
@@ -186,7 +186,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
                            add a hyphen to its first label, or change its length";
             return Err(Failure::invalid("host", problem));
         }
-        view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
+        view.each_recent_drone(0, |_, drone| clusters.extend([drone.cluster]))?;
         Ok(clusters)
     });
     check_unreserved(&host, &clusters.await?)?;

@@ -9,7 +9,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
-use crate::routes::files::jobs::{delete_files, to_the_end};
+use crate::routes::files::jobs::{delete_files, run_detached};
 use crate::routes::keys::{check_key, filter_in_query};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
@@ -126,7 +126,7 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     let key = KeyConfig { name, namespace, tag: String::new() };
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
     // Finish even if the client disconnects, since the key is suspended between the steps.
-    to_the_end(&app, delete_in_steps(app.clone(), key)).await?;
+    run_detached(&app, delete_in_steps(app.clone(), key)).await?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 

@@ -12,10 +12,10 @@ use tokio::sync::OwnedSemaphorePermit;
 /// Limits the bytes read from a connection before its client is identified. The rest stays in the socket's
 /// buffer, as backpressure. Each request carries its connection's limit as an extension.
 #[derive(Default)]
-pub struct EarlyBytes(Mutex<Early>);
+pub struct EarlyBytes(Mutex<EarlyState>);
 
 #[derive(Default)]
-struct Early {
+struct EarlyState {
     left: Option<usize>,
     reader: Option<Waker>,
     has_read: bool,

@@ -85,25 +85,25 @@ impl Actions {
         send(due, local.now_ms, drone)
     }
 
-    pub fn end_unheld(&mut self, backend_ids: Vec<String>) {
+    pub fn kill_keyless(&mut self, backend_ids: Vec<String>) {
         let room = UNHELD_QUEUED_MAX.saturating_sub(self.unheld.len());
         self.unheld.extend(backend_ids.into_iter().take(room));
     }
 
     /// Orders the drone to kill backends that hold no key. These actions are neither stored nor resent, since
     /// the drone's next renewal, list or report of such a backend queues it again.
-    pub fn send_unheld(&mut self, drone: &mut Drone) -> Result<(), End> {
+    pub fn send_keyless_kills(&mut self, drone: &mut Drone) -> Result<(), End> {
         while !drone.outbox.is_busy() {
             let Some(backend_id) = self.unheld.pop_front() else { break };
             self.unheld_ended += 1;
-            drone.send(&end_unheld(drone.id, backend_id, self.unheld_ended))?;
+            drone.send(&kill_keyless(drone.id, backend_id, self.unheld_ended))?;
         }
         Ok(())
     }
 }
 
 /// Builds the action that kills a keyless backend. `number` makes its id unique within the session.
-pub fn end_unheld(drone_id: i32, backend_id: String, number: u64) -> MessageToDrone {
+pub fn kill_keyless(drone_id: i32, backend_id: String, number: u64) -> MessageToDrone {
     MessageToDrone::Action(ActionMessage {
         action_id: format!("{UNRECORDED}{number}"),
         backend_id,
@@ -142,7 +142,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
                 context = Some(SpawnContext::read(&view, &names, &action.backend, launch.options())?);
             }
             if let Some(request_id) = launch.options().request_id.as_deref()
-                && log_budget::take_line()
+                && log_budget::may_log_line()
             {
                 let backend = &action.record.backend_id;
                 tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");

@@ -35,7 +35,7 @@ pub struct BackendList {
 }
 
 /// The result of one step in processing the list.
-pub enum Compared {
+pub enum ListProgress {
     Ports(RoutedPorts),
     /// A page was compared, and more pages follow.
     Page(Box<Listing>),
@@ -82,7 +82,7 @@ impl BackendList {
     pub fn next(
         &mut self,
         drone: &Drone,
-    ) -> Option<impl Future<Output = Result<Compared, End>> + Send + use<>> {
+    ) -> Option<impl Future<Output = Result<ListProgress, End>> + Send + use<>> {
         if self.is_in_flight {
             return None;
         }
@@ -99,16 +99,20 @@ impl BackendList {
     }
 
     /// Acknowledges the page. Returns the listed backends that hold no key, once the list has taken effect.
-    pub fn finish(&mut self, compared: Result<Compared, End>, drone: &mut Drone) -> Result<Vec<String>, End> {
+    pub fn finish(
+        &mut self,
+        compared: Result<ListProgress, End>,
+        drone: &mut Drone,
+    ) -> Result<Vec<String>, End> {
         self.is_in_flight = false;
         let mut unheld = Vec::new();
         match compared? {
-            Compared::Ports(ports) => {
+            ListProgress::Ports(ports) => {
                 drone.send(&MessageToDrone::RoutedPorts(ports))?;
                 return Ok(unheld);
             }
-            Compared::Page(listing) => self.listing = Some(*listing),
-            Compared::All(not_held) => {
+            ListProgress::Page(listing) => self.listing = Some(*listing),
+            ListProgress::All(not_held) => {
                 self.is_in_effect = true;
                 unheld = not_held;
             }
@@ -121,14 +125,14 @@ impl BackendList {
     }
 }
 
-async fn find_ports(app: App, ip: IpAddr) -> Result<Compared, End> {
-    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::go_elsewhere)?;
+async fn find_ports(app: App, ip: IpAddr) -> Result<ListProgress, End> {
+    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::try_other_controller)?;
     let local = app.store.local();
     let found = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         routed_ports(&local.view, ip, local.now_ms)
     });
-    Ok(Compared::Ports(found.await.map_err(|error| StateError::Read(format!("routed ports: {error}")))??))
+    Ok(ListProgress::Ports(found.await.map_err(|error| StateError::Read(format!("routed ports: {error}")))??))
 }
 
 /// Compares a page with the local state, and after the last page proposes the differences, which is
@@ -139,8 +143,8 @@ async fn compare(
     session: String,
     listing: Option<Listing>,
     page: BackendsPage,
-) -> Result<Compared, End> {
-    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::go_elsewhere)?;
+) -> Result<ListProgress, End> {
+    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::try_other_controller)?;
     let view = app.store.local().view;
     let is_last = page.last;
     let compare = move || -> Result<Listing, End> {
@@ -159,7 +163,7 @@ async fn compare(
     let compared = tokio::task::spawn_blocking(compare).await;
     let listing = compared.map_err(|error| StateError::Read(format!("a list: {error}")))??;
     if !is_last {
-        return Ok(Compared::Page(Box::new(listing)));
+        return Ok(ListProgress::Page(Box::new(listing)));
     }
     let differences = listing.finish();
     for entry in differences.entries {
@@ -167,10 +171,10 @@ async fn compare(
             Ok(Outcome::Done) => {}
             Ok(outcome) => {
                 tracing::error!(?outcome, "a list of backends has an unexpected outcome");
-                return Err(End::go_elsewhere("unexpected outcome"));
+                return Err(End::try_other_controller("unexpected outcome"));
             }
-            Err(error) => return Err(End::go_elsewhere(error)),
+            Err(error) => return Err(End::try_other_controller(error)),
         }
     }
-    Ok(Compared::All(differences.not_held))
+    Ok(ListProgress::All(differences.not_held))
 }

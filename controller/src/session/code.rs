@@ -32,7 +32,7 @@ impl CodeJobs {
             return Ok(());
         }
         let message = MessageToDrone::CodeJob(Numbered { id: self.pending.insert(to), body: job });
-        let bytes = bulk::encode(message).map_err(End::go_elsewhere)?;
+        let bytes = bulk::encode(message).map_err(End::try_other_controller)?;
         drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
         Ok(())
     }

@@ -77,9 +77,9 @@ impl Drone {
         match answer {
             Ok(outcome) => {
                 tracing::error!(?outcome, "{what} has an unexpected outcome");
-                Err(End::go_elsewhere("unexpected outcome"))
+                Err(End::try_other_controller("unexpected outcome"))
             }
-            Err(ProposeError::Stopped(_)) => Err(End::go_elsewhere("this controller has stopped")),
+            Err(ProposeError::Stopped(_)) => Err(End::try_other_controller("this controller has stopped")),
             Err(error) => {
                 tracing::warn!(%error, "{what} was not recorded");
                 Ok(())

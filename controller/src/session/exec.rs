@@ -73,7 +73,7 @@ impl ExecQueries {
 
     fn push(id: u64, query: ExecQuery, lane: Lane, drone: &mut Drone) -> Result<(), End> {
         let message = MessageToDrone::Exec(Numbered { id, body: query });
-        let bytes = bulk::encode(message).map_err(End::go_elsewhere)?;
+        let bytes = bulk::encode(message).map_err(End::try_other_controller)?;
         drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
         Ok(())
     }

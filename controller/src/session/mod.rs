@@ -47,7 +47,7 @@ mod spawn_context;
 /// The session's IO-free decision logic, exported for the simulation.
 #[doc(hidden)]
 pub mod decisions {
-    pub use super::actions::{Tracker, end_unheld, is_recorded, message};
+    pub use super::actions::{Tracker, is_recorded, kill_keyless, message};
     pub use super::renewals::{
         Answers, Request, answers as answer_renewals, give_up_at, keys, plan as plan_renewal,
     };

@@ -73,7 +73,7 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
 
 /// How the recorded session of a drone's name relates to the session that is registering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Earlier {
+enum PriorSession {
     /// The name is free, or the same incarnation reconnects. Plane's drones send no incarnation and reconnect
     /// while the old socket is open, so any two of them count as the same.
     Own,
@@ -83,13 +83,15 @@ enum Earlier {
     Elsewhere,
 }
 
-fn earlier(drone: Option<&DroneRecord>, incarnation: &str, controller: u64) -> Earlier {
+fn earlier(drone: Option<&DroneRecord>, incarnation: &str, controller: u64) -> PriorSession {
     match drone {
-        None => Earlier::Own,
-        Some(drone) if drone.incarnation == incarnation => Earlier::Own,
-        Some(drone) if ids::is_session(&drone.incarnation) && ids::is_session(incarnation) => Earlier::Own,
-        Some(drone) if drone.session.controller == controller => Earlier::Here,
-        Some(_) => Earlier::Elsewhere,
+        None => PriorSession::Own,
+        Some(drone) if drone.incarnation == incarnation => PriorSession::Own,
+        Some(drone) if ids::is_session(&drone.incarnation) && ids::is_session(incarnation) => {
+            PriorSession::Own
+        }
+        Some(drone) if drone.session.controller == controller => PriorSession::Here,
+        Some(_) => PriorSession::Elsewhere,
     }
 }
 
@@ -150,7 +152,7 @@ pub async fn register(
     let condition = Condition::new(handshake.condition.clone());
     // Redirect the drone at once if this replica lags, instead of letting the registration time out.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
-        return Err(End::go_elsewhere("this controller lags behind the cluster"));
+        return Err(End::try_other_controller("this controller lags behind the cluster"));
     }
     let end = Instant::now() + REGISTER_DEADLINE;
     tracing::Span::current().record("name", &handshake.name);
@@ -165,19 +167,19 @@ pub async fn register(
     let registered = async {
         // End the drone's old session first, since its pending messages are void after this registration.
         if let Some((_, old)) = app.store.local().view.drone_by_name(&origin.cluster, &name)?
-            && earlier(Some(&old), &incarnation, app.store.id()) == Earlier::Own
+            && earlier(Some(&old), &incarnation, app.store.id()) == PriorSession::Own
         {
             app.sessions.end(&old.session.id).await;
         }
         let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
         // Wait until this replica has applied the registration (invariant 1).
-        app.store.wait_applied(index, remaining(end)).await.map_err(End::go_elsewhere)?;
+        app.store.wait_applied(index, remaining(end)).await.map_err(End::try_other_controller)?;
         Ok(id)
     };
     let id = while_open(stream, &mut early, registered).await?;
     tracing::Span::current().record("drone_id", id);
     let cluster = app.store.local().view.cluster()?;
-    let cluster = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?;
+    let cluster = cluster.ok_or_else(|| End::try_other_controller("the cluster is not formed here"))?;
     let lease = cluster.lease;
     // Subscribe before the first read of the due actions, so that none is missed.
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
@@ -208,7 +210,9 @@ pub async fn register(
     // Send the cluster's addresses first, since no backend may start without them.
     if let Some(addresses) = &mut addresses {
         let first = tokio::time::timeout(BEHIND_MAX, addresses.next()).await;
-        drone.send(&first.map_err(|_| End::go_elsewhere("the cluster's addresses cannot be read here"))?)?;
+        drone.send(
+            &first.map_err(|_| End::try_other_controller("the cluster's addresses cannot be read here"))?,
+        )?;
     }
     Ok((Session::new(drone, live, subscription, clock, list, condition, addresses), early))
 }
@@ -253,33 +257,33 @@ async fn propose(
     };
     // Check only the local state. A linearizable read could exceed the deadline on a distant controller.
     check_owner(&register)?;
-    let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;
+    let mut answer = propose(register.clone()).await.map_err(End::try_other_controller)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
         // Catch up first, since a stale record could let this drone take a live drone's name.
-        app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::go_elsewhere)?;
+        app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::try_other_controller)?;
         check_owner(&register)?;
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
             // Let a restarted drone take its name back at once, or its short leases would expire.
-            (Earlier::Elsewhere, Some(old)) => {
+            (PriorSession::Elsewhere, Some(old)) => {
                 old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
             }
-            (Earlier::Own, _) => true,
-            (Earlier::Here, Some(old)) => !app.sessions.answers(&old.session.id).await,
+            (PriorSession::Own, _) => true,
+            (PriorSession::Here, Some(old)) => !app.sessions.answers(&old.session.id).await,
         };
         if register.take_over {
-            answer = propose(register).await.map_err(End::go_elsewhere)?;
+            answer = propose(register).await.map_err(End::try_other_controller)?;
         }
     }
     match answer.outcome {
         Outcome::Registered { drone_id } => Ok((drone_id, answer.index)),
         Outcome::Refused(refusal @ Refusal::NameTaken) => Err(End::name_taken(refusal)),
         Outcome::Refused(refusal @ Refusal::DeclaredLost) => Err(End::declared_lost(refusal)),
-        Outcome::Refused(refusal) => Err(End::go_elsewhere(refusal)),
+        Outcome::Refused(refusal) => Err(End::try_other_controller(refusal)),
         other => {
             tracing::error!(?other, "unexpected outcome of a registration");
-            Err(End::go_elsewhere("the registration failed"))
+            Err(End::try_other_controller("the registration failed"))
         }
     }
 }
@@ -366,19 +370,19 @@ mod tests {
     #[test]
     fn heartbeats_decide_only_on_another_incarnation_elsewhere() {
         let drone = drone("one");
-        assert_eq!(earlier(None, "one", 1), Earlier::Own);
-        assert_eq!(earlier(Some(&drone), "one", 2), Earlier::Own);
-        assert_eq!(earlier(Some(&drone), "two", 1), Earlier::Here);
-        assert_eq!(earlier(Some(&drone), "two", 2), Earlier::Elsewhere);
+        assert_eq!(earlier(None, "one", 1), PriorSession::Own);
+        assert_eq!(earlier(Some(&drone), "one", 2), PriorSession::Own);
+        assert_eq!(earlier(Some(&drone), "two", 1), PriorSession::Here);
+        assert_eq!(earlier(Some(&drone), "two", 2), PriorSession::Elsewhere);
     }
 
     #[test]
     fn a_plane_drone_replaces_only_another_plane_drone() {
         let (old, new) = (ids::session(), ids::session());
         for controller in [1, 2] {
-            assert_eq!(earlier(Some(&drone(&old)), &new, controller), Earlier::Own);
-            assert_ne!(earlier(Some(&drone("one")), &new, controller), Earlier::Own);
-            assert_ne!(earlier(Some(&drone(&old)), "two", controller), Earlier::Own);
+            assert_eq!(earlier(Some(&drone(&old)), &new, controller), PriorSession::Own);
+            assert_ne!(earlier(Some(&drone("one")), &new, controller), PriorSession::Own);
+            assert_ne!(earlier(Some(&drone(&old)), "two", controller), PriorSession::Own);
         }
     }
 }

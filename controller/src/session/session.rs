@@ -3,7 +3,7 @@
 use super::acknowledgements::{self, Acknowledgements};
 use super::actions::{self, Actions};
 use super::alarms::{self, Alarms};
-use super::backend_list::{BackendList, Compared};
+use super::backend_list::{BackendList, ListProgress};
 use super::code::CodeJobs;
 use super::condition::{self, Condition};
 use super::drone::Drone;
@@ -55,7 +55,7 @@ const FAILING_MAX: Duration = Duration::from_secs(1);
 /// How long this replica may lag before the drone, whose actions it serves, is sent elsewhere.
 pub(super) const BEHIND_MAX: Duration = Duration::from_secs(2);
 /// How long a closed session keeps recording the messages that its drone had sent.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
+const REPORT_DRAIN_MAX: Duration = Duration::from_secs(2);
 /// Maximum frames drained from a closed session: the capacity of the report and acknowledgement queues.
 const LAST_FRAMES_MAX: usize = 16_384;
 /// Maximum frames read in one turn of the loop, before their work is started.
@@ -109,7 +109,7 @@ enum Done {
     Condition(condition::Proposed),
     Files(files::Replied),
     Alarm(Option<alarms::Replied>),
-    Page(Result<Compared, End>),
+    Page(Result<ListProgress, End>),
 }
 
 /// Returns the time until the next tick of the drone's group, `elapsed` after [`TICKS_FROM`].
@@ -169,13 +169,13 @@ impl Session {
             tokio::spawn(acknowledgements::closed(&self.drone));
         }
         if end == End::Gone || end == End::replaced() {
-            let _ = tokio::time::timeout(LAST_WORDS_MAX, self.record_last_words(stream)).await;
+            let _ = tokio::time::timeout(REPORT_DRAIN_MAX, self.drain_pending_reports(stream)).await;
         }
         end
     }
 
     /// Records the acknowledgements, reports and notices that the drone has sent, without responding.
-    async fn record_last_words(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
+    async fn drain_pending_reports(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
         // Drain the frames that have arrived, since a failed write may have ended the session first.
         for _ in 0..LAST_FRAMES_MAX {
             let Some(frame) = tokio::task::unconstrained(stream.next()).now_or_never() else { break };
@@ -185,7 +185,7 @@ impl Session {
         }
         loop {
             self.drone.outbox.clear();
-            self.begin_records(true)?;
+            self.begin_recording(true)?;
             if !(self.reports.is_in_flight || self.acknowledgements.is_in_flight || self.notices.is_in_flight)
             {
                 return Ok(());
@@ -213,7 +213,7 @@ impl Session {
         loop {
             let addresses = OptionFuture::from(self.addresses.as_mut().map(AddressSubscription::next));
             tokio::select! {
-                () = stopping.cancelled() => Err(End::go_elsewhere("this controller is stopping")),
+                () = stopping.cancelled() => Err(End::try_other_controller("this controller is stopping")),
                 frame = stream.next() => self.frames(frame, stream),
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish(done),
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
@@ -358,7 +358,7 @@ impl Session {
         while let Some(renewals) = self.renewals.next(&self.drone) {
             self.in_flight.push(renewals.map(Done::Renewals).boxed());
         }
-        self.begin_records(false)?;
+        self.begin_recording(false)?;
         if let Some(condition) = self.condition.next(&self.drone)? {
             self.in_flight.push(condition.map(Done::Condition).boxed());
         }
@@ -373,13 +373,13 @@ impl Session {
         }
         self.actions.send_more(&mut self.drone)?;
         if self.list.is_in_effect() {
-            self.actions.send_unheld(&mut self.drone)?;
+            self.actions.send_keyless_kills(&mut self.drone)?;
         }
         Ok(())
     }
 
     /// Starts proposing acknowledgements, reports and notices. If the session `has_ended`, they are urgent.
-    fn begin_records(&mut self, has_ended: bool) -> Result<(), End> {
+    fn begin_recording(&mut self, has_ended: bool) -> Result<(), End> {
         // Queue the acknowledgements first, so that they share the entry of an urgent report.
         if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
             self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
@@ -411,7 +411,7 @@ impl Session {
                 unheld
             }
         };
-        self.actions.end_unheld(unheld);
+        self.actions.kill_keyless(unheld);
         Ok(())
     }
 
@@ -426,16 +426,16 @@ impl Session {
         let app = &self.drone.app;
         self.silent_ticks += 1;
         if self.live.heard().elapsed() > SILENCE_MAX && self.silent_ticks >= SILENT_TICKS_MIN {
-            return Err(End::go_elsewhere("the drone was silent for too long"));
+            return Err(End::try_other_controller("the drone was silent for too long"));
         }
         if app.store.removed().is_some() {
-            return Err(End::go_elsewhere("this controller was removed from the cluster"));
+            return Err(End::try_other_controller("this controller was removed from the cluster"));
         }
         if app.proposals.proposer.failing_for() > FAILING_MAX {
-            return Err(End::go_elsewhere("this controller cannot reach a leader"));
+            return Err(End::try_other_controller("this controller cannot reach a leader"));
         }
         if app.proposals.proposer.behind_for() > BEHIND_MAX {
-            return Err(End::go_elsewhere("this controller lags behind the cluster"));
+            return Err(End::try_other_controller("this controller lags behind the cluster"));
         }
         self.drone.outbox.check_progress()?;
         if !std::mem::take(&mut self.has_pinged) {
@@ -448,10 +448,10 @@ impl Session {
         if reads {
             let view = self.drone.app.store.local().view;
             if view.format_level()? > self.drone.format_level {
-                return Err(End::go_elsewhere("the format level was raised: register again"));
+                return Err(End::try_other_controller("the format level was raised: register again"));
             }
             if view.cluster()?.is_some_and(|it| it.ceiling_ms() > self.drone.ceiling_ms) {
-                return Err(End::go_elsewhere("the longest ttl was raised: register again"));
+                return Err(End::try_other_controller("the longest ttl was raised: register again"));
             }
             self.actions.send_new(&mut self.drone)?;
         }

@@ -2,7 +2,7 @@
 
 use crate::server::tls::{Tls, TlsFlags};
 use crate::settings::addresses::{ListenFlag, advertise_url, check_specified};
-use crate::settings::expected::{Expected, Members};
+use crate::settings::expected::{BootstrapFlags, Members};
 use clap::{Parser, ValueEnum};
 use holdfast_api::address::check_host_port;
 use holdfast_api::key_url::check_key_domain;
@@ -322,7 +322,7 @@ pub struct Settings {
     pub advertise_url: String,
     /// Controllers to ask for membership. Empty if an operator adds this controller.
     pub join: Vec<ControllerUrl>,
-    pub expected: Expected,
+    pub expected: BootstrapFlags,
     /// TLS settings for connections to other controllers' APIs. By default, the system's.
     pub controllers_tls: Option<ClientTls>,
     pub tls: Tls,
@@ -480,7 +480,7 @@ impl Flags {
             advertise_url,
             controllers_tls: Some(self.join_access.tls()?),
             join: self.join_access.authorise(self.join)?,
-            expected: Expected { id: self.id, members, lease: self.lease },
+            expected: BootstrapFlags { id: self.id, members, lease: self.lease },
             tls,
             advertise_peer,
             default_cluster: self.default_cluster,

@@ -61,15 +61,15 @@ impl Members {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Expected {
+pub struct BootstrapFlags {
     pub id: Option<u64>,
     pub members: Option<Members>,
     pub lease: Option<LeaseConfig>,
 }
 
-impl Expected {
+impl BootstrapFlags {
     /// Returns the members if this controller has the lowest id, and so forms the cluster.
-    pub fn led_members(&self) -> Option<&Members> {
+    pub fn members_if_founder(&self) -> Option<&Members> {
         self.members.as_ref().filter(|members| Some(members.first()) == self.id)
     }
 

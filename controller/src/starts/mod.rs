@@ -219,7 +219,7 @@ pub fn due_starts<R: ReadState>(
     let mut awaited = Vec::new();
     if !are_frozen(view, now_ms)? {
         for queue in [StartQueue::Kept, StartQueue::Alarms] {
-            let mut templates = view.awaited_templates(queue)?;
+            let mut templates = view.queued_templates(queue)?;
             templates.shuffle(rng);
             awaited.extend(templates.into_iter().map(|template| (queue, template)));
         }
@@ -280,7 +280,7 @@ pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, State
 }
 
 /// While this controller leads: handles alarms, starts keys to be kept running, and ends version trials.
-pub async fn keep_keys(app: App) {
+pub async fn run_start_loop(app: App) {
     tokio::join!(keep_starting(app.clone()), keep_settling(app));
 }
 
@@ -319,7 +319,7 @@ async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, Stat
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0
         && (local.view.alarm_counts()?.rung == 0
-            || local.view.awaited_templates(StartQueue::Alarms)?.is_empty())
+            || local.view.queued_templates(StartQueue::Alarms)?.is_empty())
     {
         return Ok(carried);
     }

@@ -16,7 +16,7 @@ pub enum End {
 
 impl End {
     /// Closes the session and tells the peer to connect to another controller.
-    pub fn go_elsewhere(reason: impl Display) -> Self {
+    pub fn try_other_controller(reason: impl Display) -> Self {
         Self::Close { code: CLOSE_GO_ELSEWHERE, reason: reason.to_string() }
     }
 
@@ -41,6 +41,6 @@ impl End {
 impl From<StateError> for End {
     fn from(error: StateError) -> Self {
         tracing::error!(%error, "reading the state failed");
-        Self::go_elsewhere("reading the state failed")
+        Self::try_other_controller("reading the state failed")
     }
 }

@@ -25,7 +25,7 @@ pub async fn receive<H: DeserializeOwned>(
         first = tokio::time::timeout(TIMEOUT, first_text(stream)) => {
             first.map_err(|_| End::bad_message("no handshake arrived in time"))??
         }
-        () = app.stopping.cancelled() => return Err(End::go_elsewhere("this controller is stopping")),
+        () = app.stopping.cancelled() => return Err(End::try_other_controller("this controller is stopping")),
     };
     read(&text, check).map_err(End::bad_message)
 }
@@ -83,6 +83,6 @@ pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
 }
 
 pub fn encode(answer: &ControllerHandshake) -> Result<Message, End> {
-    let text = serde_json::to_string(answer).map_err(End::go_elsewhere)?;
+    let text = serde_json::to_string(answer).map_err(End::try_other_controller)?;
     Ok(Message::Text(text.into()))
 }

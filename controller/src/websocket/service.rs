@@ -52,7 +52,7 @@ pub async fn run<S: Service>(
         let turn = tokio::select! {
             // Send responses before reading more requests, so that the queues stay bounded.
             biased;
-            () = app.stopping.cancelled() => return End::go_elsewhere("this controller is stopping"),
+            () = app.stopping.cancelled() => return End::try_other_controller("this controller is stopping"),
             _ = ping.tick() => {
                 if heard.elapsed() > SILENCE_MAX {
                     return End::Gone;
@@ -66,8 +66,8 @@ pub async fn run<S: Service>(
                 match read::<S::Request>(frame) {
                     Ok(Some(request)) => service.begin(request),
                     Ok(None) => Ok(()),
-                    Err(Unread::Ended) => return End::Gone,
-                    Err(Unread::Garbled(why)) => {
+                    Err(FrameError::Ended) => return End::Gone,
+                    Err(FrameError::Garbled(why)) => {
                         ignored += 1;
                         if ignored.is_power_of_two() {
                             tracing::warn!(ignored, why, "ignoring unparsable WebSocket messages");
@@ -84,25 +84,25 @@ pub async fn run<S: Service>(
 }
 
 fn send(outbox: &mut Outbox, answer: &impl Serialize) -> Result<(), End> {
-    let text = serde_json::to_string(answer).map_err(End::go_elsewhere)?;
+    let text = serde_json::to_string(answer).map_err(End::try_other_controller)?;
     outbox.push(Message::Text(text.into()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Unread {
+enum FrameError {
     Ended,
     /// An unparsable frame. The text is for the log, and quotes none of the frame.
     Garbled(String),
 }
 
 /// Parses a frame as a request. Returns `None` for a ping or pong.
-fn read<R: DeserializeOwned>(frame: Option<Result<Message, axum::Error>>) -> Result<Option<R>, Unread> {
+fn read<R: DeserializeOwned>(frame: Option<Result<Message, axum::Error>>) -> Result<Option<R>, FrameError> {
     match frame {
-        None | Some(Err(_) | Ok(Message::Close(_))) => Err(Unread::Ended),
+        None | Some(Err(_) | Ok(Message::Close(_))) => Err(FrameError::Ended),
         Some(Ok(Message::Ping(_) | Message::Pong(_))) => Ok(None),
-        Some(Ok(Message::Binary(_))) => Err(Unread::Garbled("a binary frame".to_owned())),
+        Some(Ok(Message::Binary(_))) => Err(FrameError::Garbled("a binary frame".to_owned())),
         Some(Ok(Message::Text(text))) => {
-            message::read(&text).map(Some).map_err(|garbled| Unread::Garbled(garbled.to_string()))
+            message::read(&text).map(Some).map_err(|garbled| FrameError::Garbled(garbled.to_string()))
         }
     }
 }
@@ -115,10 +115,10 @@ mod tests {
     #[test]
     fn only_text_frames_are_read() {
         let read = |message| read::<MessageFromProxy>(Some(Ok(message)));
-        assert!(matches!(read(Message::text("{")), Err(Unread::Garbled(_))));
-        assert!(matches!(read(Message::Binary(vec![1].into())), Err(Unread::Garbled(_))));
+        assert!(matches!(read(Message::text("{")), Err(FrameError::Garbled(_))));
+        assert!(matches!(read(Message::Binary(vec![1].into())), Err(FrameError::Garbled(_))));
         assert_eq!(read(Message::Ping(Vec::new().into())), Ok(None));
-        assert_eq!(read(Message::Close(None)), Err(Unread::Ended));
+        assert_eq!(read(Message::Close(None)), Err(FrameError::Ended));
         assert!(matches!(
             read(Message::text(r#"{"KeepAlive":"b"}"#)),
             Ok(Some(MessageFromProxy::KeepAlive(_)))

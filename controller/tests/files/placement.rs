@@ -84,7 +84,8 @@ async fn a_key_with_files_starts_only_with_them_and_its_template_cannot_drop_the
     for name in ["k", "other"] {
         ok(&server, "POST /ctrl/key/keep", json!({"name": name, "template": "app"})).await;
     }
-    wait_until("no kept key is due", || server.store.local().view.awaited_keys("app", 1).unwrap() == 0).await;
+    wait_until("no kept key is due", || server.store.local().view.count_queued_keys("app", 1).unwrap() == 0)
+        .await;
     assert!(holder(&server, "k").is_none() && holder(&server, "other").is_some());
     let reason = get(&server, "/ctrl/key/status?name=k").await["reason"].take();
     assert!(reason.as_str().unwrap().starts_with("not started, because the key has files"), "{reason}");

@@ -63,7 +63,7 @@ impl Admission {
         if self.accepted.contains(backend) {
             return Verdict::Repeated;
         }
-        if !is_of_our_time(deadlines, lease, now_ms) {
+        if !has_valid_deadlines(deadlines, lease, now_ms) {
             return Verdict::NotOurTime;
         }
         if now_ms >= deadlines.soft_terminate_at {
@@ -82,7 +82,7 @@ impl Admission {
     /// Remembers the termination of an unknown backend for as long as its spawn could still be started.
     /// Returns false if the table is full.
     #[must_use]
-    pub fn end_first(
+    pub fn remember_early_end(
         &mut self,
         backend: &str,
         reason: TerminationReason,
@@ -141,7 +141,7 @@ impl Admission {
 
 /// Returns true if the deadlines fit this process's clock: they are ordered, and count from a past moment.
 /// That may precede the process's start, since a resent spawn counts from its key's acquisition.
-fn is_of_our_time(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
+fn has_valid_deadlines(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
     let acquired_at =
         |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);
     deadlines.renew_at < deadlines.soft_terminate_at
@@ -189,7 +189,7 @@ mod tests {
         let mut admission = Admission::default();
         let deadlines = lease().deadlines(1_000);
         let reason = TerminationReason::External;
-        assert!(admission.end_first("ba", reason, Some(lease()), 2_000));
+        assert!(admission.remember_early_end("ba", reason, Some(lease()), 2_000));
         let verdict =
             |admission: &mut Admission, now_ms| admission.judge("ba", deadlines, Some(lease()), now_ms);
         assert_eq!(verdict(&mut admission, 2_001), Verdict::Ended(reason));
@@ -199,12 +199,12 @@ mod tests {
         assert!(admission.ended.is_empty());
         assert_eq!(verdict(&mut admission, 42_000), Verdict::TooLate);
         // One of another process's time is left alone all the same.
-        assert!(admission.end_first("bb", reason, Some(lease()), 50_000));
+        assert!(admission.remember_early_end("bb", reason, Some(lease()), 50_000));
         let deadlines = lease().deadlines(50_001);
         assert_eq!(admission.judge("bb", deadlines, Some(lease()), 50_000), Verdict::NotOurTime);
         // What is here ends by itself.
         assert_eq!(admission.judge("bc", lease().deadlines(50_000), None, 50_000), Verdict::Start);
-        assert!(admission.end_first("bc", reason, None, 50_001));
+        assert!(admission.remember_early_end("bc", reason, None, 50_001));
         assert!(!admission.ended.contains("bc"));
     }
 
@@ -224,7 +224,7 @@ mod tests {
     fn the_number_of_ends_that_came_first_is_bounded() {
         let mut admission = Admission::default();
         let mut end =
-            |n: usize| admission.end_first(&format!("ba-{n}"), TerminationReason::External, None, 1);
+            |n: usize| admission.remember_early_end(&format!("ba-{n}"), TerminationReason::External, None, 1);
         assert!((0..BACKENDS_MAX).all(&mut end));
         assert!(!end(BACKENDS_MAX));
         assert!(end(0), "known already");

@@ -257,7 +257,7 @@ impl LeaseKeeper {
     }
 
     /// Schedules all unanswered renewals to be requested again at once, for a new session.
-    pub fn ask_again(&mut self, now_ms: i64) {
+    pub fn resend_renewals(&mut self, now_ms: i64) {
         let unanswered: Vec<String> = self
             .leases
             .iter_mut()
@@ -342,7 +342,7 @@ impl LeaseKeeper {
     }
 
     /// Returns the earliest soft deadline of any renewable lease. Scans all leases.
-    pub fn first_end(&self) -> Option<i64> {
+    pub fn first_soft_deadline(&self) -> Option<i64> {
         let renewed = self.leases.iter().filter(|(_, lease)| lease.phase.is_renewed());
         renewed.map(|(_, lease)| lease.deadlines.soft_terminate_at).min()
     }

@@ -22,7 +22,7 @@ use crate::cut::{Cut, Cutter, PieceMemo};
 use crate::error::{FilesError, Result};
 use crate::packer::Packer;
 use crate::spool::Spool;
-use crate::tracker::{Dirs, Id, Moment, OpenFile, Purpose, Stamp, Tracker, Witness};
+use crate::tracker::{Dirs, Id, OpenFile, Purpose, ReadMode, Stamp, Tracker, WriterCache};
 use crate::tree::{EXTENTS_MAX, check_data};
 use crate::writers::Writers;
 use holdfast_types::files::SaveFormat;
@@ -165,7 +165,7 @@ impl<'a> Capture<'a> {
         let mut dirs = Dirs::new(self.tracker.dir())?;
         for id in self.to_read() {
             sink.step(0)?;
-            let Some(open) = self.tracker.open_file(&mut dirs, id, Moment::Stop)? else { return Ok(false) };
+            let Some(open) = self.tracker.open_file(&mut dirs, id, ReadMode::Stop)? else { return Ok(false) };
             if !self.read(id, open, sink)? {
                 return Ok(false);
             }
@@ -230,7 +230,7 @@ impl<'a> Capture<'a> {
             return Ok(Attempt::Conflict);
         }
         let is_much = ids.len() >= TRUSTED_FILES_MIN || cost(self.tracker, &ids) > STOPPED_BYTES_MAX;
-        let witness = Witness::new(is_much.then_some(writers));
+        let witness = WriterCache::new(is_much.then_some(writers));
         // Read small, recently changed files such as logs first, before they can change again.
         ids.sort_by_key(|&id| {
             let node = self.tracker.mirror[id].stamp.node;
@@ -240,7 +240,7 @@ impl<'a> Capture<'a> {
         for id in ids {
             sink.step(0)?;
             let stamp = self.tracker.mirror[id].stamp;
-            let moment = Moment::Unmapped { witness: &witness };
+            let moment = ReadMode::Unmapped { witness: &witness };
             let Some(open) = self.tracker.open_file(&mut dirs, id, moment)? else {
                 return Ok(Attempt::Conflict);
             };
@@ -303,15 +303,15 @@ impl<'a> Capture<'a> {
                 }
             }
             last_cost = left;
-            self.tracker.outlast_stamps(&ids);
-            let witness = Witness::new(Some(writers));
+            self.tracker.wait_out_stamps(&ids);
+            let witness = WriterCache::new(Some(writers));
             let mut dirs = Dirs::new(self.tracker.dir())?;
             for id in ids {
                 sink.step(0)?;
                 let Some(open) = self.tracker.open_file(
                     &mut dirs,
                     id,
-                    Moment::Running { witness: &witness, are_many: !is_last },
+                    ReadMode::Running { witness: &witness, are_many: !is_last },
                 )?
                 else {
                     continue;

@@ -7,7 +7,7 @@ use crate::error::{FilesError, Result};
 use crate::exclude::Exclude;
 use crate::progress::Progress;
 use crate::store::KeyStore;
-use crate::tracker::{Dirs, Moment, Purpose, Tracker};
+use crate::tracker::{Dirs, Purpose, ReadMode, Tracker};
 use crate::tree::Node;
 use crate::update::{apply, attach_by_path};
 use holdfast_types::files::SaveId;
@@ -98,7 +98,7 @@ fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
 fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Transfer) -> Result<bool> {
     let mut dirs = Dirs::new(tracker.dir())?;
     for id in std::mem::take(&mut tracker.changes.unread) {
-        let Some(open) = tracker.open_file(&mut dirs, id, Moment::Compare)? else { return Ok(false) };
+        let Some(open) = tracker.open_file(&mut dirs, id, ReadMode::Compare)? else { return Ok(false) };
         if !equals_saved(tracker, catalog, id, &open, |bytes| transfer.step(bytes))? {
             return Ok(false);
         }

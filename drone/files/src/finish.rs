@@ -38,7 +38,7 @@ pub(crate) fn finish(
 ) -> Result<Content> {
     let page_bytes = catalog.changed_bytes()?;
     let unsent = if catalog.format == SaveFormat::V2 { page_bytes } else { 0 };
-    if catalog.inventory.choose_leaving(new.id, unsent, new.kind == SaveKind::Running) {
+    if catalog.inventory.mark_for_compaction(new.id, unsent, new.kind == SaveKind::Running) {
         move_chunks(key, dir, catalog, packer)?;
     }
     if catalog.format == SaveFormat::V1 {

@@ -32,7 +32,7 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
 
 /// Returns true if `older` is a late upload by a lost drone, newer than the save that `next` resumed from. A
 /// resume has the `as_of_ms` of that save.
-fn was_given_up(older: &Save, next: &Save) -> bool {
+fn is_abandoned_upload(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
 
@@ -103,7 +103,8 @@ impl KeyStore {
         let mut lineage: Vec<Save> = Vec::new();
         for &id in ids.range(..=head).rev() {
             match self.manifest(id).await {
-                Ok(manifest) if lineage.last().is_some_and(|next| was_given_up(&manifest.save, next)) => {}
+                Ok(manifest)
+                    if lineage.last().is_some_and(|next| is_abandoned_upload(&manifest.save, next)) => {}
                 Ok(manifest) => return Ok([lineage, vec![manifest.save], manifest.earlier].concat()),
                 Err(FilesError::Damaged(_)) => {
                     let known = logged_head.filter(|save| save.id == id).or(marked_deletion(&listing, id));

@@ -15,7 +15,7 @@ use crate::packer::Packer;
 use crate::progress::Progress;
 use crate::spool::Spool;
 use crate::store::KeyStore;
-use crate::tracker::{AuditCursor, Dirs, Id, Moment, Purpose, Tracker, WatchPool, Witness};
+use crate::tracker::{AuditCursor, Dirs, Id, Purpose, ReadMode, Tracker, WatchPool, WriterCache};
 use crate::update::{apply, attach_by_id, attach_by_path};
 use crate::upload::SaveWriter;
 use crate::writers::Writers;
@@ -64,7 +64,7 @@ struct LiveState {
 }
 
 /// The files that live saves have assumed to be unchanged since the save `base`.
-pub(crate) struct Believed {
+pub(crate) struct AssumedUnchanged {
     pub base: SaveId,
     pub inodes: HashMap<SavedId, Inode>,
     pub pool: WatchPool,
@@ -138,7 +138,7 @@ impl LiveFiles {
     }
 
     /// Runs a full audit after the backend has ended, to count missed changes to metadata. Blocks.
-    pub(crate) fn audit_at_end(self, mut step: impl FnMut() -> Result<()>) -> Result<Believed> {
+    pub(crate) fn audit_at_end(self, mut step: impl FnMut() -> Result<()>) -> Result<AssumedUnchanged> {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         *base = None;
         tracker.refresh(Purpose::Update, &mut step)?;
@@ -149,12 +149,12 @@ impl LiveFiles {
             cursor = tracker.audit(&mut dirs, at, None);
         }
         tracker.refresh(Purpose::Update, &mut step)?;
-        let ids = tracker.mirror.all_ids().filter(|&id| tracker.is_believed_saved(id));
+        let ids = tracker.mirror.all_ids().filter(|&id| tracker.is_assumed_saved(id));
         let inodes =
             ids.filter_map(|id| Some((tracker.mirror[id].saved_id?, tracker.mirror[id].inode))).collect();
         let base = tracker.changes.base.ok_or_else(cancelled);
         tracker.restart();
-        Ok(Believed { base: base?, inodes, pool: self.pool.clone() })
+        Ok(AssumedUnchanged { base: base?, inodes, pool: self.pool.clone() })
     }
 
     /// Returns true if no inode's metadata has changed since the directory equalled its last save. Does not
@@ -170,7 +170,7 @@ impl LiveFiles {
             cursor = tracker.audit(&mut dirs, at, None);
         }
         let is_complete = tracker.refresh(Purpose::Scan, &mut || Ok(())) == Ok(true);
-        is_complete && !tracker.changes.are_any() && tracker.changes.doubtful.is_empty()
+        is_complete && !tracker.changes.needs_capture() && tracker.changes.doubtful.is_empty()
     }
 
     /// Returns true if a save was made while the backend ran, which may have missed changes. Blocks.
@@ -244,7 +244,7 @@ impl LiveState {
             let moves = self.tracker.moves();
             let is_complete = self.tracker.refresh(Purpose::Scan, &mut || Ok(()))?;
             let changes = &self.tracker.changes;
-            if changes.are_any() {
+            if changes.needs_capture() {
                 return Ok(false);
             }
             // Only a scan during which nothing has moved shows the directory as it was at one instant.
@@ -267,15 +267,15 @@ impl LiveState {
     fn check_doubts(&mut self, accuracy: Accuracy, writers: &dyn Writers) -> Result<bool> {
         let Self { tracker, base: Some(Base { catalog, .. }), .. } = self else { return Ok(false) };
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
-        tracker.outlast_stamps(&ids);
+        tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
         // An inexact scan always inspects the writers: no client waits for it, and it saves later rereads.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
-        let witness = Witness::new(asks.then_some(writers));
+        let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
         for id in ids {
             let Some(open) =
-                tracker.open_file(&mut dirs, id, Moment::Running { witness: &witness, are_many: false })?
+                tracker.open_file(&mut dirs, id, ReadMode::Running { witness: &witness, are_many: false })?
             else {
                 return Ok(false);
             };

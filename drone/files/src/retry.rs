@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How long an outage is retried. This is well within the time for which a proxy holds a response.
-const FAULT_MAX: Duration = Duration::from_secs(8);
+const OUTAGE_MAX: Duration = Duration::from_secs(8);
 /// Deletions give up sooner: nothing waits for them, and a refusal must be reported.
-const DELETE_FAULT_MAX: Duration = Duration::from_secs(3);
+const DELETE_OUTAGE_MAX: Duration = Duration::from_secs(3);
 /// Enough retries to hide a closed connection or a brief overload.
 const QUICK_RETRIES_MAX: u32 = 2;
 /// The time limit for quick retries, from the request's first failure.
@@ -46,7 +46,7 @@ impl Faults {
     /// Returns whether to retry. `own_since` is per request, so other requests' successes can't reset it.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
-        let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_FAULT_MAX } else { FAULT_MAX };
+        let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_OUTAGE_MAX } else { OUTAGE_MAX };
         self.has_worked && now - since < fault_max
     }
 }
@@ -97,8 +97,8 @@ mod tests {
         faults.note_success(Read);
         let mut first = None;
         assert!(faults.note_failure(Write, &mut first, began));
-        assert!(faults.note_failure(Write, &mut first, began + FAULT_MAX / 2));
-        let later = began + FAULT_MAX;
+        assert!(faults.note_failure(Write, &mut first, began + OUTAGE_MAX / 2));
+        let later = began + OUTAGE_MAX;
         assert!(!faults.note_failure(Write, &mut None, later), "a lasting fault delays no new request");
         assert!(faults.note_failure(Read, &mut None, later));
         faults.note_success(Write);

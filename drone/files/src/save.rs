@@ -11,7 +11,7 @@ use crate::finish::{Content, finish, finish_tree};
 use crate::format1;
 use crate::history::{DELETION_TEXT, deletion_marker};
 use crate::import::import;
-use crate::live::{Believed, LiveFiles};
+use crate::live::{AssumedUnchanged, LiveFiles};
 use crate::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
 use crate::objects::ObjectName;
 use crate::packer::Packer;
@@ -62,7 +62,7 @@ impl KeyStore {
         let believed =
             believed.filter(|it| Some(it.base) == base.id() && base.catalog.format == SaveFormat::V2);
         let may_skip = may_skip && base.parent(&new).is_some() && !base.is_incomplete;
-        let source = |mut catalog: Catalog, believed: Option<Believed>, may_skip: bool| {
+        let source = |mut catalog: Catalog, believed: Option<AssumedUnchanged>, may_skip: bool| {
             let key = self.clone();
             let tracker = Tracker::new(dir, exclude.clone(), None);
             catalog.format = catalog.format.max(new.format);
@@ -161,7 +161,7 @@ fn read_all(
     new: &NewSave,
     mut tracker: Tracker,
     mut catalog: Catalog,
-    believed: Option<Believed>,
+    believed: Option<AssumedUnchanged>,
     may_skip: bool,
     packer: &mut Packer,
 ) -> Result<Option<Content>> {
@@ -176,7 +176,7 @@ fn read_all(
         return Err(tracker.failed(crate::tracker::ROOT, io::Error::other("it has changed meanwhile")));
     }
     let Capture { contents, differing, .. } = capture;
-    if let Some(Believed { inodes, pool, .. }) = believed {
+    if let Some(AssumedUnchanged { inodes, pool, .. }) = believed {
         for id in differing {
             let known = &tracker.mirror[id];
             if known.saved_id.and_then(|saved_id| inodes.get(&saved_id)) == Some(&known.inode) {

@@ -25,7 +25,7 @@ const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// A longer gap in progress does not count as time spent moving data: the server may have ignored a request.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Transfers that begin within this interval may reach the server in any order.
-const TOGETHER: Duration = Duration::from_secs(1);
+const REORDER_WINDOW: Duration = Duration::from_secs(1);
 /// A transfer without progress for this long stops counting against the concurrency limit.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 const ADVANCING_MAX: Duration = Duration::from_secs(10);
@@ -194,7 +194,7 @@ impl Traffic {
         let moving_time = flow.moving_time;
         let began = flow.began;
         for (&other_id, other) in &mut self.running {
-            let is_behind = moving_time >= SLOW_AFTER && other.began + TOGETHER >= began;
+            let is_behind = moving_time >= SLOW_AFTER && other.began + REORDER_WINDOW >= began;
             if other_id == id || is_behind {
                 other.alive_at = now;
             }
@@ -300,7 +300,7 @@ mod tests {
         let mut traffic = Traffic::default();
         let began = Instant::now();
         let earlier = add(&mut traffic, 1, Payload::Download(PACK), began)[0];
-        let then = began + 2 * TOGETHER;
+        let then = began + 2 * REORDER_WINDOW;
         let pair = add(&mut traffic, 2, Payload::Download(PACK), then);
         let small = add(&mut traffic, 1, Payload::Small, then)[0];
         (1..=60).for_each(|second| traffic.note_progress(pair[1], 50_000, then + second * SECOND));

@@ -110,7 +110,7 @@ pub(crate) fn apply(
         let links =
             known.links.iter().map(|(dir, name)| Some((tracker.mirror[*dir].saved_id?, name.to_vec())));
         let Some((saved_id, mut links)) = known.saved_id.zip(links.collect::<Option<Vec<_>>>()) else {
-            return Err(out_of_step(tracker, id));
+            return Err(catalog_mismatch(tracker, id));
         };
         links.sort_unstable();
         let node = tracker.node_to_save(&mut dirs, id);
@@ -131,7 +131,7 @@ pub(crate) fn apply(
             {
                 saved_extents.to_vec()
             }
-            None => return Err(out_of_step(tracker, id)),
+            None => return Err(catalog_mismatch(tracker, id)),
         };
         let record = Record { node, target: tracker.mirror.target(id).to_vec(), links, extents };
         let is_empty_log = |it: &Record| known.is_sqlite_log && it.node.size == 0 && it.links == record.links;
@@ -141,13 +141,13 @@ pub(crate) fn apply(
     }
     tracker.changes.needs_save = false;
     if catalog.totals.entries != tracker.mirror.entries() as u64 {
-        return Err(out_of_step(tracker, ROOT));
+        return Err(catalog_mismatch(tracker, ROOT));
     }
     check_data(catalog.totals.data_bytes).map(|()| needs_save)
 }
 
 /// Fails a save whose catalog disagrees with the mirror, and makes the next save read everything.
-fn out_of_step(tracker: &mut Tracker, id: Id) -> FilesError {
+fn catalog_mismatch(tracker: &mut Tracker, id: Id) -> FilesError {
     let error = tracker.failed(id, std::io::Error::other("its listing is out of step with the last save"));
     tracker.restart();
     error

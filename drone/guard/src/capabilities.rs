@@ -24,7 +24,7 @@ const SYS_PTRACE: u64 = 1 << 19;
 const SYS_ADMIN: u64 = 1 << 21;
 
 /// The capabilities that root needs to manage the files, users and processes of its own sandbox.
-pub(crate) const OF_SANDBOX: u64 =
+pub(crate) const KEPT_IN_SANDBOX: u64 =
     CHOWN | DAC_OVERRIDE | FOWNER | FSETID | KILL | SETGID | SETUID | NET_BIND_SERVICE | SYS_CHROOT;
 pub(crate) const NONE: u64 = 0;
 

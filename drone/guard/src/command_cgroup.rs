@@ -141,7 +141,7 @@ impl ControlGroup {
             }
             Ok(members)
         };
-        processes::ask_each(look, |process| {
+        processes::visit_each(look, |process| {
             let _ = kill(Pid::from_raw(process.pid), Signal::SIGTERM);
             Ok(())
         })

@@ -29,7 +29,7 @@ use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::engine::{Answer, Call, NOT_FOUND};
 use crate::freezer::Freezer;
-use crate::hunt::{Hunt, Remains};
+use crate::hunt::{Hunt, Leftovers};
 use crate::log::log_line;
 use crate::precedence;
 use crate::processes;
@@ -72,7 +72,7 @@ pub(super) fn guard(
     holdfast_logging::allow_thread();
     let mut commands = Commands::bind(&arm);
     let mut guard = ContainerGuard {
-        remains: Remains::new(&target.id, Some(target.permit.clone())),
+        remains: Leftovers::new(&target.id, Some(target.permit.clone())),
         target,
         timeline,
         deadline,
@@ -81,7 +81,7 @@ pub(super) fn guard(
         pending: None,
         request_at: i64::MIN,
         killing: false,
-        others: Looks::default(),
+        others: PolledHunt::default(),
         term_by_engine: false,
         engine_says_running: false,
         seen: false,
@@ -121,16 +121,16 @@ pub(super) fn guard(
 
 /// Scans for the container's processes and kills them: a non-blocking [`Hunt`], driven by the main loop.
 #[derive(Default)]
-struct Looks {
+struct PolledHunt {
     hunt: Hunt,
     /// When the next scan is due, in milliseconds of `CLOCK_BOOTTIME`.
     at: i64,
     is_over: bool,
 }
 
-impl Looks {
+impl PolledHunt {
     /// Scans for and kills the container's processes if a scan is due. Returns true once none is left.
-    fn look(&mut self, remains: &Remains, now: i64) -> bool {
+    fn look(&mut self, remains: &Leftovers, now: i64) -> bool {
         if now >= self.at {
             let pause = self.hunt.next(remains.look(), log_line);
             self.is_over = pause.is_none();
@@ -172,7 +172,7 @@ enum Phase {
     /// The engine has started the container, and the guard is searching for its init.
     Started {
         since: i64,
-        looks: Looks,
+        looks: PolledHunt,
     },
     Running(Init),
     /// No process is left, and the guard is waiting for the exit code.
@@ -180,7 +180,7 @@ enum Phase {
         until: i64,
     },
     /// The container must not run: the start has failed, or is given up.
-    Discarding(Looks),
+    Discarding(PolledHunt),
     /// No process is left, and the outcome has been reported.
     Over,
 }
@@ -210,7 +210,7 @@ struct ContainerGuard {
     timeline: Timeline,
     /// The hard deadline and the PID of the container's init, shared with the watchdog process.
     deadline: SharedDeadline,
-    remains: Remains,
+    remains: Leftovers,
     latest: Update,
     phase: Phase,
     pending: Option<PendingRequest>,
@@ -218,7 +218,7 @@ struct ContainerGuard {
     request_at: i64,
     killing: bool,
     /// Kills the container's other processes while its init is slow to die.
-    others: Looks,
+    others: PolledHunt,
     /// True if SIGTERM is due, and this process lacks the permission to send it.
     term_by_engine: bool,
     engine_says_running: bool,
@@ -247,7 +247,7 @@ impl ContainerGuard {
     fn discard(&mut self, cause: Cause, problem: &str) {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late: cause == Cause::Late, problem: problem.to_owned() });
-        self.phase = Phase::Discarding(Looks::default());
+        self.phase = Phase::Discarding(PolledHunt::default());
         self.pending = None;
         self.request_at = i64::MIN;
     }
@@ -276,7 +276,7 @@ impl ContainerGuard {
                         Phase::Ended { until: now + EXIT_CODE_KILLED_MS_MAX }
                     } else {
                         // The container's processes are invisible here, so only the engine can end it.
-                        Phase::Discarding(Looks::default())
+                        Phase::Discarding(PolledHunt::default())
                     };
                 }
             }
@@ -448,7 +448,7 @@ impl ContainerGuard {
         }
         let now = boot_ms();
         self.engine_says_running = true;
-        self.phase = Phase::Started { since: now, looks: Looks::default() };
+        self.phase = Phase::Started { since: now, looks: PolledHunt::default() };
         self.request_at = i64::MIN;
         // Recheck the deadline: the machine or this process may have been paused since the request.
         if !self.timeline.may_start(now) {

@@ -75,7 +75,7 @@ pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
         }
         Ok(others)
     };
-    processes::ask_each(look, |process| {
+    processes::visit_each(look, |process| {
         if let Some(handle) = processes::handle(process.pid)?
             && belongs(container, process.pid)?
         {
@@ -124,11 +124,11 @@ fn names(groups: &str, container: &str) -> bool {
 
 fn is_first_in_namespace(pid: i32) -> io::Result<bool> {
     let status = processes::read(pid, "status")?;
-    Ok(status.is_some_and(|status| is_first(&String::from_utf8_lossy(&status))))
+    Ok(status.is_some_and(|status| is_nested_init(&String::from_utf8_lossy(&status))))
 }
 
 /// Returns true if `NSpid` in a process's status shows it as PID 1 of a nested namespace.
-fn is_first(status: &str) -> bool {
+fn is_nested_init(status: &str) -> bool {
     let numbers = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
     let numbers: Vec<&str> = numbers.map(|line| line.split_ascii_whitespace().collect()).unwrap_or_default();
     numbers.len() > 1 && numbers.last() == Some(&"1")
@@ -160,11 +160,11 @@ mod tests {
 
     #[test]
     fn the_first_of_an_inner_namespace_is_an_init() {
-        assert!(is_first("Name:\tx\nNSpid:\t14486\t1\n"));
-        assert!(is_first("NSpid:\t14486\t200\t1\n"));
-        assert!(!is_first("NSpid:\t14486\t12\n"));
-        assert!(!is_first("NSpid:\t1\n"), "the machine's own");
-        assert!(!is_first("Name:\tx\n"));
+        assert!(is_nested_init("Name:\tx\nNSpid:\t14486\t1\n"));
+        assert!(is_nested_init("NSpid:\t14486\t200\t1\n"));
+        assert!(!is_nested_init("NSpid:\t14486\t12\n"));
+        assert!(!is_nested_init("NSpid:\t1\n"), "the machine's own");
+        assert!(!is_nested_init("Name:\tx\n"));
     }
 
     #[test]

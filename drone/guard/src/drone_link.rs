@@ -38,16 +38,16 @@ pub const OUTCOME: &str = "outcome";
 pub const REPORTS_MAX: usize = 32;
 
 /// The reports so far and their destination. This is global, since a process guards one backend.
-struct Told {
+struct ReportLog {
     reports: Vec<String>,
     /// The connection to the current drone, unless that is the drone on stdin.
     drone: Option<UnixStream>,
     dir: Option<PathBuf>,
 }
 
-static TOLD: Mutex<Told> = Mutex::new(Told { reports: Vec::new(), drone: None, dir: None });
+static TOLD: Mutex<ReportLog> = Mutex::new(ReportLog { reports: Vec::new(), drone: None, dir: None });
 
-fn told() -> MutexGuard<'static, Told> {
+fn told() -> MutexGuard<'static, ReportLog> {
     TOLD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -84,7 +84,7 @@ pub(super) fn hang_up() {
     let _ = File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stdout);
 }
 
-fn send(told: &mut Told, line: &str) {
+fn send(told: &mut ReportLog, line: &str) {
     let mut stdout = io::stdout();
     let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     if let Some(drone) = &mut told.drone
@@ -245,7 +245,7 @@ impl Input {
         while let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
             // Drain the previous drone's updates first, so that the greeting includes them.
             updates.extend(self.read_updates());
-            if let Err(e) = self.take_on(stream) {
+            if let Err(e) = self.accept_drone(stream) {
                 log_line(&format!("a later drone could not be greeted: {e}"));
             }
         }
@@ -293,7 +293,7 @@ impl Input {
     }
 
     /// Sends [`Hello`] to a drone that has reconnected, and makes it the current drone.
-    fn take_on(&mut self, stream: UnixStream) -> io::Result<()> {
+    fn accept_drone(&mut self, stream: UnixStream) -> io::Result<()> {
         check_peer(&stream)?;
         stream.set_nonblocking(true)?;
         let mut writer = stream.try_clone()?;

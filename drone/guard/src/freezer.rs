@@ -278,12 +278,14 @@ enum Sigstop {
 
 /// Returns true if all threads of `pid` are stopped or have ended.
 fn is_stopped(pid: i32, sigstop: Sigstop) -> io::Result<bool> {
-    threads(pid)?.into_iter().try_fold(true, |all, thread| Ok(all && is_at_rest(pid, thread, sigstop)?))
+    threads(pid)?
+        .into_iter()
+        .try_fold(true, |all, thread| Ok(all && is_thread_stopped(pid, thread, sigstop)?))
 }
 
 /// Returns true if a thread is stopped or dead. A thread in `vfork` counts once SIGSTOP is sent: it cannot
 /// stop until its child execs, but then stops before it does anything.
-fn is_at_rest(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
+fn is_thread_stopped(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
     let read = |file: &str| processes::read(pid, &format!("task/{thread}/{file}"));
     Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {
         None | Some(Some("T" | "t" | "Z" | "X")) => true,

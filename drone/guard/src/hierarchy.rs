@@ -101,7 +101,7 @@ pub(crate) struct Hierarchy {
 
 impl Hierarchy {
     /// Iterates over this process's cgroup and its ancestors.
-    pub(crate) fn own_and_above(&self) -> impl Iterator<Item = &Path> {
+    pub(crate) fn own_and_ancestors(&self) -> impl Iterator<Item = &Path> {
         self.own.ancestors().take_while(|dir| dir.starts_with(&self.mount))
     }
 
@@ -111,7 +111,7 @@ impl Hierarchy {
             _ if self.controller == Controller::Freezer => self.own.join(FREEZER_PARENT),
             (false, _) => self.own.join(SHARED_PARENT),
             (true, false) => self.own.join(CONTROL).join(SHARED_PARENT),
-            (true, true) => self.own_and_above().nth(1).unwrap_or(&self.own).join(SHARED_PARENT),
+            (true, true) => self.own_and_ancestors().nth(1).unwrap_or(&self.own).join(SHARED_PARENT),
         }
     }
 
@@ -154,14 +154,14 @@ impl Hierarchy {
                 write(&below.join("cgroup.type"), "threaded")?;
             }
             for above in [&self.own, &control, &parent] {
-                self.pass_on(above, is_threaded)?;
+                self.enable_controller(above, is_threaded)?;
             }
             "cgroup.threads"
         } else if self.is_v2 {
             let above: Vec<&Path> =
                 parent.ancestors().take_while(|dir| dir.starts_with(&self.mount)).collect();
             for above in above.into_iter().rev() {
-                self.pass_on(above, is_threaded)?;
+                self.enable_controller(above, is_threaded)?;
             }
             "cgroup.procs"
         } else {
@@ -171,7 +171,7 @@ impl Hierarchy {
     }
 
     /// Enables the controller for the children of `dir`. Cgroup v2 requires that in every ancestor.
-    fn pass_on(&self, dir: &Path, is_threaded: bool) -> io::Result<()> {
+    fn enable_controller(&self, dir: &Path, is_threaded: bool) -> io::Result<()> {
         let file = dir.join("cgroup.subtree_control");
         let enabled = fs::read_to_string(&file).map_err(at(&file))?;
         if enabled.split_ascii_whitespace().any(|name| name == self.controller.name()) {

@@ -17,7 +17,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const EMPTY_LOOKS: u32 = 2;
 /// A scan's failure is logged only after this many, since an exiting process can make a scan fail.
-const FAILED_LOOKS_LOGGED: u32 = 20;
+const FAILURES_BEFORE_LOG: u32 = 20;
 
 #[derive(Debug, Default)]
 pub struct Hunt {
@@ -32,7 +32,7 @@ impl Hunt {
         self.empty_looks = if matches!(look, Ok(false)) { self.empty_looks + 1 } else { 0 };
         if let Err(e) = look {
             self.failed_looks = self.failed_looks.saturating_add(1);
-            if self.failed_looks == FAILED_LOOKS_LOGGED {
+            if self.failed_looks == FAILURES_BEFORE_LOG {
                 log(&format!("cannot look for what is left of it, so it is not reported as ended: {e}"));
             }
         }
@@ -76,21 +76,21 @@ pub fn end_child(pid: i32) {
 }
 
 /// The states of a container's permit, the mounted file without which it cannot start.
-const THERE: u8 = 0;
+const PRESENT: u8 = 0;
 const BEING_REMOVED: u8 = 1;
 const GONE: u8 = 2;
 
 /// What may be left of a container: its processes, and the permit file with which it can still start.
 #[derive(Debug)]
-pub struct Remains {
+pub struct Leftovers {
     id: String,
     permit: Option<(PathBuf, Arc<AtomicU8>)>,
     seen: AtomicBool,
 }
 
-impl Remains {
+impl Leftovers {
     pub fn new(id: &str, permit: Option<PathBuf>) -> Self {
-        let permit = permit.map(|path| (path, Arc::new(AtomicU8::new(THERE))));
+        let permit = permit.map(|path| (path, Arc::new(AtomicU8::new(PRESENT))));
         Self { id: id.to_owned(), permit, seen: AtomicBool::new(false) }
     }
 
@@ -115,19 +115,19 @@ impl Remains {
     /// Deletes the permit file on another thread, since the disk may hang. Returns whether it is gone.
     pub(crate) fn remove_permit(&self) -> bool {
         let Some((path, state)) = &self.permit else { return true };
-        if let Err(now) = state.compare_exchange(THERE, BEING_REMOVED, Ordering::SeqCst, Ordering::SeqCst) {
+        if let Err(now) = state.compare_exchange(PRESENT, BEING_REMOVED, Ordering::SeqCst, Ordering::SeqCst) {
             return now == GONE;
         }
         let (path, shared) = (path.clone(), Arc::clone(state));
         let remove = move || match fs::remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => {
                 log_line(&format!("cannot remove the permit: {e}"));
-                shared.store(THERE, Ordering::SeqCst);
+                shared.store(PRESENT, Ordering::SeqCst);
             }
             _ => shared.store(GONE, Ordering::SeqCst),
         };
         if thread::Builder::new().spawn(remove).is_err() {
-            state.store(THERE, Ordering::SeqCst);
+            state.store(PRESENT, Ordering::SeqCst);
         }
         false
     }

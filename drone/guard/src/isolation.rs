@@ -39,19 +39,19 @@ const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 #[derive(Debug)]
 pub(super) struct Isolation {
     data_dir: CString,
-    work: Shown,
+    work: VisibleDir,
     /// The directory of all backends' mounts, to hide. `None` if there is none, or the data directory has it.
     mount_base: Option<CString>,
-    mount: Option<Shown>,
-    socket_dir: Option<Shown>,
+    mount: Option<VisibleDir>,
+    socket_dir: Option<VisibleDir>,
     /// A second mount of the key's files, at the path that is the same on every drone.
-    files_again: Option<Shown>,
-    code: Option<Shown>,
+    files_again: Option<VisibleDir>,
+    code: Option<VisibleDir>,
 }
 
 /// A directory that stays visible below a hidden one.
 #[derive(Debug)]
-struct Shown {
+struct VisibleDir {
     hidden: CString,
     /// The path components from `hidden` to the directory.
     names: Vec<CString>,
@@ -69,7 +69,7 @@ fn paths_to(path: &Path) -> io::Result<Vec<CString>> {
     Ok(paths)
 }
 
-impl Shown {
+impl VisibleDir {
     fn new(hidden: &Path, path: &Path) -> io::Result<Self> {
         let names = path.strip_prefix(hidden).map_err(io::Error::other)?.iter().map(text);
         Ok(Self { hidden: text(hidden)?, names: names.collect::<io::Result<_>>()?, paths: paths_to(path)? })
@@ -123,36 +123,36 @@ impl Isolation {
         let socket_dir = socket_dir.filter(|dir| dir.starts_with(data_dir));
         Ok(Self {
             data_dir: text(data_dir)?,
-            work: Shown::new(data_dir, work)?,
+            work: VisibleDir::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
-            mount: own.map(|(hidden, own)| Shown::new(hidden, own)).transpose()?,
-            socket_dir: socket_dir.map(|dir| Shown::new(data_dir, dir)).transpose()?,
+            mount: own.map(|(hidden, own)| VisibleDir::new(hidden, own)).transpose()?,
+            socket_dir: socket_dir.map(|dir| VisibleDir::new(data_dir, dir)).transpose()?,
             files_again: None,
             code: None,
         })
     }
 
     /// Adds a second mount of `files`, which is below `data_dir`, at the path `at`.
-    pub(super) fn also_showing(self, data_dir: &Path, files: &Path, at: &Path) -> io::Result<Self> {
-        let shown = Shown { paths: vec![text(at)?], ..Shown::new(data_dir, files)? };
+    pub(super) fn with_files_at(self, data_dir: &Path, files: &Path, at: &Path) -> io::Result<Self> {
+        let shown = VisibleDir { paths: vec![text(at)?], ..VisibleDir::new(data_dir, files)? };
         Ok(Self { files_again: Some(shown), ..self })
     }
 
     /// Adds a read-only mount of `code`, which is below `data_dir`, at the path `at`.
     pub(super) fn with_code(self, data_dir: &Path, code: &Path, at: &Path) -> io::Result<Self> {
-        let shown = Shown { paths: paths_to(at)?, ..Shown::new(data_dir, code)? };
+        let shown = VisibleDir { paths: paths_to(at)?, ..VisibleDir::new(data_dir, code)? };
         Ok(Self { code: Some(shown), ..self })
     }
 
     /// Mounts in a new mount namespace, and drops the right to undo the mounts. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
-        own_mounts()?;
+        unshare_mounts()?;
         mount_proc()?;
         let work = self.work.detach()?;
-        let socket_dir = self.socket_dir.as_ref().map(Shown::detach).transpose()?;
-        let files_again = self.files_again.as_ref().map(Shown::detach).transpose()?;
-        let code = self.code.as_ref().map(Shown::detach).transpose()?;
-        let own_mount = self.mount.as_ref().map(Shown::detach);
+        let socket_dir = self.socket_dir.as_ref().map(VisibleDir::detach).transpose()?;
+        let files_again = self.files_again.as_ref().map(VisibleDir::detach).transpose()?;
+        let code = self.code.as_ref().map(VisibleDir::detach).transpose()?;
+        let own_mount = self.mount.as_ref().map(VisibleDir::detach);
         let own_mount = SetupStage::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
         hide(&self.data_dir)?;
@@ -193,7 +193,7 @@ impl Isolation {
 }
 
 /// Moves this process into a new mount namespace whose changes do not propagate to the host.
-pub(super) fn own_mounts() -> io::Result<()> {
+pub(super) fn unshare_mounts() -> io::Result<()> {
     // SAFETY: `unshare` takes only flags.
     check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
     mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
@@ -206,8 +206,8 @@ pub(super) fn mount_proc() -> io::Result<()> {
 }
 
 /// Gives an unisolated backend its own `/proc`, if possible. Async-signal-safe.
-pub(super) fn show_own_processes() {
-    let _ = own_mounts().and_then(|()| mount_proc());
+pub(super) fn mount_own_proc() {
+    let _ = unshare_mounts().and_then(|()| mount_proc());
 }
 
 /// Gives the command of `holdfast run` its own `/proc`. Its other mounts still propagate.

@@ -2,7 +2,7 @@
 //! each [command](crate::commands) take the same steps.
 
 use crate::clock::boot_ms;
-use crate::isolation::{Isolation, change_dir, set_host_name, show_own_processes};
+use crate::isolation::{Isolation, change_dir, mount_own_proc, set_host_name};
 use crate::open_files::OpenFiles;
 use crate::pid_namespace::{Container, join_namespace, leave_namespace};
 use crate::resource_limits::BackendGroups;
@@ -46,7 +46,7 @@ fn isolation(arm: &Arm) -> io::Result<Option<Isolation>> {
         isolation = isolation.with_code(hidden, code, at)?;
     }
     match files.zip(arm.files_at.as_deref()) {
-        Some((files, at)) => isolation.also_showing(hidden, files, at).map(Some),
+        Some((files, at)) => isolation.with_files_at(hidden, files, at).map(Some),
         None => Ok(Some(isolation)),
     }
 }
@@ -109,7 +109,7 @@ impl Launch {
         }
         match &self.isolation {
             Some(isolation) => isolation.enter()?,
-            None if self.parent.is_none() => show_own_processes(),
+            None if self.parent.is_none() => mount_own_proc(),
             None => {}
         }
         capabilities::withhold_for_network()

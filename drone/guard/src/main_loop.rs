@@ -2,7 +2,7 @@
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
-use crate::commands::{Commands, Surroundings};
+use crate::commands::{CommandContext, Commands};
 use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, hang_up, report};
@@ -259,7 +259,7 @@ impl Guard {
     fn serve_commands(&mut self) {
         let may_start = self.backend.is_some() && !self.killing && self.timeline.may_start(boot_ms());
         let launch = if may_start { self.launch.as_ref() } else { None };
-        let surroundings = launch.map(|launch| Surroundings {
+        let surroundings = launch.map(|launch| CommandContext {
             arm: &self.arm,
             launch,
             container: &self.container,

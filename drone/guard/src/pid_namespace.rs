@@ -271,7 +271,7 @@ pub fn term_all(container: &Container, backend: Option<Pid>) {
 
 fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     let look = || processes::below(Pid::this().as_raw());
-    processes::ask_each(look, |process| {
+    processes::visit_each(look, |process| {
         let pid = Pid::from_raw(process.pid);
         if Some(pid) != watchdog {
             let _ = kill(pid, Signal::SIGTERM);

@@ -102,7 +102,7 @@ pub fn outweigh_command(pid: Pid) {
 
 /// Locks this process's program, libraries, stack and heap in memory, so that memory pressure cannot make it
 /// wait for a disk. Without `CAP_IPC_LOCK`, `RLIMIT_MEMLOCK` applies. Returns true if all was locked.
-pub fn stay_in_memory() -> bool {
+pub fn lock_memory() -> bool {
     let lock = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
         let (range, rights, name) = (fields.next()?, fields.next()?, fields.nth(3)?);
@@ -134,7 +134,7 @@ pub(crate) fn limit_tasks(tasks_max: u64) {
 }
 
 /// Makes the OOM killer prefer this backend to the drone and the guards. Async-signal-safe.
-pub(crate) fn die_first_without_memory() {
+pub(crate) fn raise_oom_score() {
     // SAFETY: the path is a valid C string.
     let fd = unsafe { libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC) };
     if fd < 0 {

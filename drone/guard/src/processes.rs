@@ -198,10 +198,10 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
         environment => environment?.unwrap_or_default(),
     };
     if environment.is_empty() {
-        environment = match check_shown(pid) {
+        environment = match check_environ_readable(pid) {
             // Read again, since the process may have been in an exec that has finished by now.
             Ok(()) => read(pid, "environ")?.unwrap_or_default(),
-            Err(hidden) => shown_by_threads(pid)?.ok_or(hidden)?,
+            Err(hidden) => environ_via_threads(pid)?.ok_or(hidden)?,
         };
     }
     let value = |variable: &[u8]| Some(variable.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec());
@@ -209,7 +209,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Fails if a live process that the drone may have started is exiting or in the middle of an exec.
-fn check_shown(pid: i32) -> io::Result<()> {
+fn check_environ_readable(pid: i32) -> io::Result<()> {
     // The last field that an exec sets, after the environment. It is 0 until then, and again during exit.
     const START_CODE: usize = 26;
     if read(pid, "stat")?.is_some_and(|stat| stat_field(&stat, START_CODE) == Some("0"))
@@ -222,7 +222,7 @@ fn check_shown(pid: i32) -> io::Result<()> {
 }
 
 /// Reads the environment through any live thread, since an exited main thread shows none.
-fn shown_by_threads(pid: i32) -> io::Result<Option<Vec<u8>>> {
+fn environ_via_threads(pid: i32) -> io::Result<Option<Vec<u8>>> {
     let Some(threads) = if_there(fs::read_dir(format!("/proc/{pid}/task")))? else { return Ok(None) };
     for thread in threads {
         let file = format!("task/{}/environ", thread?.file_name().display());
@@ -343,7 +343,7 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
 
 /// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
 /// that were started after the first scan, such as for a clean-up.
-pub fn ask_each(
+pub fn visit_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -511,7 +511,7 @@ mod tests {
             Ok(all[..if looks.get() == 1 { 2 } else { 4 }].to_vec())
         };
         let mut asked = Vec::new();
-        ask_each(look, |process| {
+        visit_each(look, |process| {
             asked.push(process.pid);
             Ok(())
         })

@@ -59,7 +59,7 @@ pub(crate) struct BackendGroups {
 impl BackendGroups {
     /// Moves this single-threaded process into its cgroups, skipping optional ones. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        precedence::die_first_without_memory();
+        precedence::raise_oom_score();
         for entrance in &self.entrances {
             match (entrance.file.as_ref().map(command_cgroup::enter), entrance.controller) {
                 (Ok(Ok(())), _) => {}
@@ -163,7 +163,7 @@ impl ResourceLimits {
     /// The guard then cannot [outweigh](precedence::outweigh_command) the command by its priority.
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
-        let budget = number(hierarchy.own_and_above().next()?.join("cpu.rt_runtime_us"));
+        let budget = number(hierarchy.own_and_ancestors().next()?.join("cpu.rt_runtime_us"));
         (budget == Some(0)).then(|| {
             remove_abandoned(&hierarchy);
             Self {
@@ -225,7 +225,7 @@ fn number(file: impl AsRef<Path>) -> Option<u64> {
 /// Returns the directories of this process's memory cgroup and of its ancestors.
 pub fn own_memory_cgroups() -> Vec<PathBuf> {
     let memory = Hierarchies::read().find(Controller::Memory);
-    memory.iter().flat_map(Hierarchy::own_and_above).map(Path::to_owned).collect()
+    memory.iter().flat_map(Hierarchy::own_and_ancestors).map(Path::to_owned).collect()
 }
 
 /// Returns the path that the memory cgroup `group` has if the backend has a memory limit.
@@ -246,7 +246,7 @@ pub fn machine_tasks_max() -> Option<u64> {
 fn tasks_max(hierarchies: &Hierarchies) -> Option<u64> {
     let pids = hierarchies.find(Controller::Pids);
     let of_groups =
-        pids.iter().flat_map(Hierarchy::own_and_above).filter_map(|dir| number(dir.join("pids.max")));
+        pids.iter().flat_map(Hierarchy::own_and_ancestors).filter_map(|dir| number(dir.join("pids.max")));
     let of_user =
         if geteuid().is_root() { None } else { getrlimit(Resource::RLIMIT_NPROC).ok().map(|(soft, _)| soft) };
     of_groups.chain(of_user).map(share).chain(machine_tasks_max()).min()

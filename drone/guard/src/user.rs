@@ -69,7 +69,7 @@ impl Credentials {
     }
 
     /// Makes this user the owner of `directory`, unless the user can already write to it.
-    pub fn let_write(&self, directory: impl AsFd) -> nix::Result<()> {
+    pub fn make_writable(&self, directory: impl AsFd) -> nix::Result<()> {
         let found = fstat(&directory)?;
         let bit = if self.groups.contains(&found.st_gid) { libc::S_IWGRP } else { libc::S_IWOTH };
         if self.uid.is_root() || found.st_uid == self.uid.as_raw() || found.st_mode & bit != 0 {

@@ -6,7 +6,7 @@ use crate::clock::{BootTimer, boot_ms};
 use crate::container_processes::Init;
 use crate::deadline::SharedDeadline;
 use crate::forked::{detach, exit_now};
-use crate::hunt::{Hunt, Remains};
+use crate::hunt::{Hunt, Leftovers};
 use crate::log::log_line;
 use crate::{ContainerTarget, engine, precedence, processes};
 use nix::sys::prctl;
@@ -70,7 +70,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
             // Lock the watchdog's pages (shared with the guard): no kernel timer kills in its place.
-            precedence::stay_in_memory();
+            precedence::lock_memory();
         }
     }
 }
@@ -82,7 +82,7 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
     if let Some(init) = &init {
         let _ = init.signal(libc::SIGKILL);
     }
-    let remains = Remains::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
+    let remains = Leftovers::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
     loop {
         Hunt::run(|| remains.look());
         // Only the engine can end a running container whose processes are invisible here.

@@ -157,7 +157,7 @@ impl BackendSocket {
     }
 
     /// Rebinds and serves an adopted backend's socket. Does nothing if the socket's directory is gone.
-    pub(crate) fn serve_again(self: &Arc<Self>, members: Members) {
+    pub(crate) fn rebind(self: &Arc<Self>, members: Members) {
         let socket = Arc::clone(self);
         self.spawn(async move {
             let mut pauses = server::FAILURE_PAUSES;

@@ -66,9 +66,9 @@ impl<R> QuerySession<R> {
 }
 
 /// Removes a pending query on drop.
-struct Withdrawal<'a, R>(&'a QuerySession<R>, u64);
+struct PendingGuard<'a, R>(&'a QuerySession<R>, u64);
 
-impl<R> Drop for Withdrawal<'_, R> {
+impl<R> Drop for PendingGuard<'_, R> {
     fn drop(&mut self) {
         self.0.queries.lock().remove(self.1);
     }
@@ -138,7 +138,7 @@ impl<R> QueryLink<R> {
     pub async fn long_poll(&self, message: impl FnOnce(u64) -> MessageFromDrone) -> Option<R> {
         let session = self.present().await?;
         let (id, reply) = session.start(message, Vec::new());
-        let _withdrawal = Withdrawal(&*session, id);
+        let _withdrawal = PendingGuard(&*session, id);
         reply.await.ok()
     }
 

@@ -56,7 +56,7 @@ const GUARD_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub const ENV_BACKEND_DIR: &str = "HOLDFAST_BACKEND_DIR";
 
 /// Name prefix of a directory that is still being created. No backend id contains a dot.
-pub(crate) const ASIDE: &str = ".new-";
+pub(crate) const STAGING_PREFIX: &str = ".new-";
 
 /// Marks the directory of a backend whose output is still to be archived.
 pub(crate) const UNARCHIVED: &str = "unarchived";
@@ -252,7 +252,7 @@ impl BackendsDir {
         for entry in fs::read_dir(&self.path)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().into_string() else { continue };
-            if name.starts_with(ASIDE) {
+            if name.starts_with(STAGING_PREFIX) {
                 // Skip a directory that is still being created.
                 continue;
             }

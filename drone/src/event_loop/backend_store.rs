@@ -5,7 +5,9 @@
 //! journal. It exists exactly if the backend was accepted, and an id with any entry is never started again.
 
 use crate::backend_socket;
-use crate::disk::data_dir::{ASIDE, BackendsDir, GUARD_LOG, UNARCHIVED, file_id, has_guard, is_over};
+use crate::disk::data_dir::{
+    BackendsDir, GUARD_LOG, STAGING_PREFIX, UNARCHIVED, file_id, has_guard, is_over,
+};
 use crate::disk::small_files::{read, replace, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_files::remove_tree;
@@ -39,7 +41,7 @@ impl BackendsDir {
         let mut names = Vec::new();
         for entry in fs::read_dir(self.path())? {
             let Ok(name) = entry?.file_name().into_string() else { continue };
-            if name.starts_with(ASIDE) {
+            if name.starts_with(STAGING_PREFIX) {
                 // Ignore errors: nothing uses this directory, and the next start retries the removal.
                 let _ = remove_tree(&self.path().join(name));
             } else {
@@ -78,7 +80,7 @@ impl BackendsDir {
     /// Durably creates a backend's directory, journal and guard log, and stores the log's file id as
     /// [`Record::guard_log`]. On error, removes the directory if possible.
     pub fn create_backend(&self, record: &Record) -> Result<(), CreateError> {
-        let aside = self.path().join(format!("{ASIDE}{}", record.backend));
+        let aside = self.path().join(format!("{STAGING_PREFIX}{}", record.backend));
         remove_any(&aside)?;
         let dir = self.path().join(&record.backend);
         if lstat(&dir)?.is_some() || self.earlier_guards.get().is_some_and(|all| all.guard(&record.backend)) {
@@ -86,7 +88,7 @@ impl BackendsDir {
         }
         let made = make_aside(&aside, record)
             .map_err(Into::into)
-            .and_then(|()| put_in_place(&aside, &dir))
+            .and_then(|()| rename_no_replace(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
         if let Err(CreateError::Io(_)) = made {
             // Move the directory away, so that the backend does not appear to have started. Unlike a removal,
@@ -159,7 +161,7 @@ fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
 }
 
 /// Renames `aside` to `dir`, failing if `dir` exists.
-fn put_in_place(aside: &Path, dir: &Path) -> Result<(), CreateError> {
+fn rename_no_replace(aside: &Path, dir: &Path) -> Result<(), CreateError> {
     match renameat2(AT_FDCWD, aside, AT_FDCWD, dir, RenameFlags::RENAME_NOREPLACE) {
         Ok(()) => Ok(()),
         Err(Errno::EEXIST) => Err(CreateError::Exists),
@@ -255,7 +257,7 @@ mod tests {
     fn what_was_only_being_made_is_no_backend_and_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let dirs = DataDir::open(dir.path()).unwrap().backends();
-        let aside = dir.path().join("backends").join(format!("{ASIDE}ba-1"));
+        let aside = dir.path().join("backends").join(format!("{STAGING_PREFIX}ba-1"));
         fs::create_dir(&aside).unwrap();
         fs::write(aside.join(JOURNAL), "to").unwrap();
         dirs.create_backend(&record("ba-1")).unwrap();

@@ -34,15 +34,15 @@ impl EventLoop {
         self.connecting.insert(backend, task.abort_handle());
     }
 
-    pub(super) fn end_left(&mut self, backend: String) {
+    pub(super) fn kill_leftovers(&mut self, backend: String) {
         if let Some(connecting) = self.connecting.remove(&backend) {
             connecting.abort();
         }
         let events = self.events.clone();
-        let end_left = self.runtime.end_left(backend.clone());
+        let kill_leftovers = self.runtime.kill_leftovers(backend.clone());
         self.unexamined.remove(&backend);
         tokio::spawn(async move {
-            let left = end_left.await;
+            let left = kill_leftovers.await;
             let _ = events.send(Event::Learned(Input::LeftEnded { backend, left })).await;
         });
     }
@@ -75,14 +75,14 @@ impl EventLoop {
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
         let run = self.runtime.run(spec, desired, sender);
         self.desired.insert(backend.clone(), desired_sender);
-        self.watch_over(backend, watched, run, before_ready, observations);
+        self.spawn_supervisor(backend, watched, run, before_ready, observations);
     }
 
     pub(super) fn adopt(&mut self, backend: String, desired: Desired, watched: (SocketAddr, RunOptions)) {
         let Some(link) = self.links.remove(&backend) else { return };
         self.show_deadline(&backend, desired);
         if let Some(socket) = self.sockets.get(&backend) {
-            socket.serve_again(match &link.hello.container {
+            socket.rebind(match &link.hello.container {
                 Some(container) => Members::InContainer(container.id.clone()),
                 None => Members::BelowGuard(link.process.pid()),
             });
@@ -95,11 +95,11 @@ impl EventLoop {
         let over = (&mut run).now_or_never().is_some();
         self.desired.insert(backend.clone(), desired_sender);
         let run = if over { Box::pin(async {}) } else { run };
-        self.watch_over(backend, watched, run, None, observations);
+        self.spawn_supervisor(backend, watched, run, None, observations);
     }
 
     /// Spawns the task that supervises a backend and forwards its observations.
-    fn watch_over(
+    fn spawn_supervisor(
         &mut self,
         backend: String,
         (address, options): (SocketAddr, RunOptions),

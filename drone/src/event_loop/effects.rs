@@ -49,7 +49,7 @@ impl EventLoop {
             Effect::Adopt { backend, desired, address, options } => {
                 self.adopt(backend, desired, (address, *options));
             }
-            Effect::EndLeft { backend } => self.end_left(backend),
+            Effect::EndLeft { backend } => self.kill_leftovers(backend),
             Effect::Release { backend, address } => {
                 let lease = self.running.remove(&backend).and_then(|mut running| {
                     running.stop_probing();

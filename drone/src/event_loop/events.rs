@@ -55,7 +55,7 @@ impl EventLoop {
                 }
                 Input::Lost { session }
             }
-            Event::RoutedPorts(routed) => return self.ports.rest_routed(routed),
+            Event::RoutedPorts(routed) => return self.ports.start_routed_cooldown(routed),
             Event::Stop => {
                 self.is_hurried = std::mem::replace(&mut self.is_stopping, true);
                 Input::Stop
@@ -77,7 +77,7 @@ impl EventLoop {
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
                     // The end time is unknown, so the port's cooldown starts now, unless the backend runs.
-                    self.ports.rest(record.address, record.lease);
+                    self.ports.start_cooldown(record.address, record.lease);
                 }
                 let is_read = judged.is_some();
                 self.step(Input::Looked { backend: backend.clone(), judged });

@@ -209,7 +209,7 @@ impl EventLoop {
             self.step(Input::Tick);
             if self.agent.has_stopped(self.clock.now_ms()) {
                 self.wait_for_saves(&mut events).await;
-                return Ok(self.agent.has_left());
+                return Ok(self.agent.exits_for_reload());
             }
             timer.arm(self.agent.next_wake().map(|at| self.clock.to_boot_ms(at)))?;
             tokio::select! {

@@ -8,7 +8,7 @@ const SHARE: u32 = 2_000;
 const SLICE_MIN: Duration = Duration::from_millis(2);
 const SLICE_MAX: Duration = Duration::from_millis(20);
 /// The pause after the audit has checked all files for missed changes.
-const REST: Duration = Duration::from_secs(3_600);
+const AUDIT_PAUSE: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Auditor {
     /// The auditor may use its share of the time that has passed since this moment.
@@ -28,7 +28,7 @@ impl Auditor {
     }
 
     pub(super) fn rest(&mut self, now: Instant) {
-        self.since = now + REST;
+        self.since = now + AUDIT_PAUSE;
     }
 }
 
@@ -47,6 +47,6 @@ mod tests {
         );
         auditor.rest(start);
         assert_eq!(passes.find_map(|now| auditor.take_slice(now)), None);
-        assert_eq!(auditor.take_slice(start + 2 * REST), Some(SLICE_MAX));
+        assert_eq!(auditor.take_slice(start + 2 * AUDIT_PAUSE), Some(SLICE_MAX));
     }
 }

@@ -7,7 +7,7 @@
 //! A checkout is synced in `incoming`, and is installed and removed by a rename, so it is never partial.
 
 use super::working_copies::{CODE, Incoming, WorkingCopies, entries};
-use crate::disk::data_dir::{ASIDE, BackendsDir, is_over};
+use crate::disk::data_dir::{BackendsDir, STAGING_PREFIX, is_over};
 use holdfast_agent::files::{CodeRetention, CodeVersion};
 use holdfast_files::{CHECKOUT_TREE, damage_in_checkout, remove_tree};
 use parking_lot::Mutex;
@@ -124,7 +124,7 @@ impl Checkouts {
         let mut needed = Vec::new();
         for dir in entries(self.backends.path())? {
             let backend = dir.file_name().unwrap_or_default().to_string_lossy();
-            if backend.starts_with(ASIDE) || dir.is_file() || is_over(&dir)? {
+            if backend.starts_with(STAGING_PREFIX) || dir.is_file() || is_over(&dir)? {
                 continue;
             }
             let unreadable = || io::Error::other(format!("the journal of {backend} cannot be read"));

@@ -44,7 +44,7 @@ async fn keep_closing(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) {
         let is_due = !waiters.is_empty() || failed_until.is_none_or(|until| Instant::now() >= until);
         let worker = KeyWorker::new(&keeper, &slot).await;
         if !waiters.is_empty() {
-            slot.working_copy.lock().check_again();
+            slot.working_copy.lock().invalidate_close();
         }
         let mut attempt = WorkingCopyClose::new(is_due);
         let result = worker.run(|copy, outcome, now| attempt.step(copy, outcome, now)).await;
@@ -91,7 +91,7 @@ pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Res
 }
 
 /// Delays a start until the final save has succeeded or failed, if restarts keep interrupting saves.
-pub(super) async fn let_save_catch_up(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
+pub(super) async fn wait_for_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
     let is_behind = keeper.slot(key).working_copy.lock().is_behind();
     if !is_behind || keeper.health.usable().is_err() {
         return;

@@ -73,11 +73,11 @@ async fn download(keeper: &FilesKeeper, code: &Code, progress: &Progress) -> Res
         return Ok(tree);
     }
     let size = Usage::of_save(&code.save);
-    let _promise = match keeper.promise_room(size).await {
+    let _promise = match keeper.reserve_room(size).await {
         Ok(promise) => promise,
         Err(_) => {
             evict_code(keeper, CodeRetention::DiskIsShort).await?;
-            keeper.promise_room(size).await?
+            keeper.reserve_room(size).await?
         }
     };
     let earlier = on_disk(keeper, code, Checkouts::nearest).await?;

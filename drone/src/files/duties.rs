@@ -5,7 +5,7 @@ use super::code::keep_evicting_code;
 use super::deletions::drop_deleted;
 use super::health::StoreClaim;
 use super::keeper::FilesKeeper;
-use super::room::keep_room;
+use super::room::monitor_disk_space;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
 use super::working_copies::{OtherStore, WorkingCopies, wall_ms};
@@ -60,7 +60,7 @@ pub fn start_keeper(
         tokio::spawn(keep_syncing(Arc::clone(&this)));
         tokio::spawn(keep_tidying(Arc::clone(&this)));
         tokio::spawn(keep_evicting_code(Arc::clone(&this)));
-        tokio::spawn(keep_room(Arc::clone(&this)));
+        tokio::spawn(monitor_disk_space(Arc::clone(&this)));
         tokio::spawn(keep_following_deletions(Arc::clone(&this)));
         keep_records_closed(this, loaded.is_ok()).await;
     });
@@ -115,7 +115,7 @@ async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result
     let mut is_busy = log.is_awaited && knows_all_notes;
     for KeyFiles { key, record, .. } in &log.keys {
         let slot = keeper.slot(key);
-        if slot.working_copy.lock().take_listing(log.epoch, record) {
+        if slot.working_copy.lock().handle_listed(log.epoch, record) {
             is_busy |= close(keeper, &slot);
         }
     }

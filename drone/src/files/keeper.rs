@@ -220,7 +220,7 @@ impl FilesKeeper {
     ) -> NewSave {
         let mut copy = slot.working_copy.lock();
         let now_ms = wall_ms();
-        let id = copy.name_save(generation, parent, now_ms);
+        let id = copy.next_save_id(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);
         let keep_ms = self.settings.keep_ms;
         NewSave {

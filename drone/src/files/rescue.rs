@@ -59,7 +59,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     if logged.log.is_owner || logged.is_foreign {
         return Ok(());
     }
-    let id = slot.working_copy.lock().name_save(base.generation, Some(base), 0);
+    let id = slot.working_copy.lock().next_save_id(base.generation, Some(base), 0);
     let new = NewSave {
         id,
         // The kind is not `End`, which would claim that no other drone has later writes of this generation.

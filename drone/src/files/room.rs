@@ -22,13 +22,13 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Limit on concurrent measurements of directories, for size limits and separately for a filling disk.
 const MEASURES_MAX: usize = 8;
 /// Cooldown before a key that filled the disk may restart, unless space has been freed.
-const FILLER_PAUSE: Duration = Duration::from_secs(20);
+const DISK_FULL_COOLDOWN: Duration = Duration::from_secs(20);
 const FILLS_DISK: &str = "the drone's disk is nearly full, and this key's directory was growing most";
 
 /// Reserves disk space for a download until it is dropped.
-pub(super) struct Promise<'a>(&'a Room, Usage);
+pub(super) struct Reservation<'a>(&'a Room, Usage);
 
-impl Drop for Promise<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.0.promised.send_modify(|promised| *promised = promised.minus(self.1));
     }
@@ -75,7 +75,7 @@ impl FilesKeeper {
     }
 
     /// Reserves room for a download, evicting caches as needed. If it cannot fit, fails without evicting.
-    pub(super) async fn promise_room(&self, size: Usage) -> Result<Promise<'_>> {
+    pub(super) async fn reserve_room(&self, size: Usage) -> Result<Reservation<'_>> {
         let mut changes = self.room.promised.subscribe();
         loop {
             let promised = *changes.borrow_and_update();
@@ -102,7 +102,7 @@ impl FilesKeeper {
                     still_fits
                 });
             if is_promised {
-                let promise = Promise(&self.room, size);
+                let promise = Reservation(&self.room, size);
                 if space.is_short(wanted) {
                     self.make_room(wanted).await?;
                 }
@@ -117,7 +117,7 @@ impl FilesKeeper {
     /// cannot be saved is only delayed, since it needs a backend to clean up.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
-        let has_to_wait = filled_at.elapsed() < FILLER_PAUSE || slot.working_copy.lock().awaits_save();
+        let has_to_wait = filled_at.elapsed() < DISK_FULL_COOLDOWN || slot.working_copy.lock().awaits_save();
         if has_to_wait && self.space().await?.is_critical() {
             return Err(Failure::Other(format!("{FILLS_DISK}; it starts again after its final save")));
         }
@@ -144,7 +144,7 @@ fn is_idle(task: &Option<JoinHandle<()>>) -> bool {
 }
 
 /// Polls the disk's free space, and reacts in separate tasks, so that a huge directory delays no other.
-pub(super) async fn keep_room(keeper: Arc<FilesKeeper>) {
+pub(super) async fn monitor_disk_space(keeper: Arc<FilesKeeper>) {
     let room = &keeper.room;
     let mut round = None;
     let mut eviction = None;

@@ -34,7 +34,7 @@ fn on_grid(due: Instant) -> Instant {
 }
 
 /// Pauses a backend through its guard, so that its files can be captured.
-struct Stops {
+struct GuardStopper {
     stopper: Stopper,
     /// A write by the key's previous backend may still be in flight.
     has_stray_writer: bool,
@@ -44,7 +44,7 @@ struct Stops {
     next_at: Mutex<Instant>,
 }
 
-impl Writers for Stops {
+impl Writers for GuardStopper {
     fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()> {
         if planted(Bug::CaptureWithoutStop) {
             work(Instant::now() + holdfast_guard::STOP_MAX);
@@ -70,7 +70,7 @@ impl Writers for Stops {
 pub(super) struct SaverTask {
     worker: KeyWorker,
     saver: Saver,
-    stops: Arc<Stops>,
+    stops: Arc<GuardStopper>,
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
     /// The requests that the current save pass will answer.
     waiters: Vec<SaveWaiter>,
@@ -98,7 +98,7 @@ impl SaverTask {
         let (sender, queue) = mpsc::unbounded_channel();
         let token = note.facts.opened?.token;
         slot.tasks.lock().saver = Some(SaverQueue { token, waiters: sender, has_left_complete_save: false });
-        let stops = Arc::new(Stops {
+        let stops = Arc::new(GuardStopper {
             stopper: Stopper::new(worker.keeper.backends.path().join(&note.backend)),
             has_stray_writer: start.has_stray_writer,
             seconds: worker.keeper.stop_seconds.clone(),
@@ -238,7 +238,7 @@ async fn save_live(
     slot: Arc<KeySlot>,
     files: LiveFiles,
     new: NewSave,
-    stops: Arc<Stops>,
+    stops: Arc<GuardStopper>,
 ) -> Result<Option<CapturedSave>> {
     let held = Arc::new(HeldManifest::new(small_save_bytes_max(&keeper)));
     let store = keeper.store_of(&slot.key).holding(Arc::clone(&held));

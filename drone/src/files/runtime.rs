@@ -1,6 +1,6 @@
 //! A runtime wrapper that gives backends their code and files, and saves the files during and after each run.
 
-use super::closer::{close, let_save_catch_up};
+use super::closer::{close, wait_for_final_save};
 use super::code::fetch_code;
 use super::exclusions;
 use super::keeper::FilesKeeper;
@@ -13,7 +13,7 @@ use crate::inherited::adopt::Link;
 use crate::logs::output_reader::Output;
 use crate::runtime::command::{CommandStreams, RunningCommand};
 use crate::runtime::throttled_start::run_throttled;
-use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
+use crate::runtime::watcher::{acknowledge_renewals, end_requested, tell};
 use crate::runtime::{BackendSpec, FilesDir, Runtime};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -49,7 +49,7 @@ impl BackendWatch {
     }
 
     /// Sets up saving and measuring of the backend's files. Returns `None` if it has none.
-    async fn care(&self) -> Option<FilesCare> {
+    async fn care(&self) -> Option<FilesTasks> {
         self.keeper.loaded.cancelled().await;
         let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
         let worker = KeyWorker::new(&self.keeper, &self.keeper.slot(&key)).await;
@@ -61,7 +61,7 @@ impl BackendWatch {
         });
         let files = LiveFiles::unsaved(&worker.permit.slot.dir.join(DATA), exclude, &self.keeper.inotify);
         let start = SaverStart { is_saved: false, has_stray_writer: false };
-        Some(FilesCare { saver: SaverTask::new(worker, files, start), usage })
+        Some(FilesTasks { saver: SaverTask::new(worker, files, start), usage })
     }
 
     fn end(mut self, is_gone: bool) {
@@ -88,12 +88,12 @@ impl Drop for BackendWatch {
 }
 
 /// The saver and the disk usage watch that run beside a backend with files.
-struct FilesCare {
+struct FilesTasks {
     saver: Option<SaverTask>,
     usage: Arc<UsageWatch>,
 }
 
-impl FilesCare {
+impl FilesTasks {
     /// Saves the files, and requests the backend's termination if they cannot be saved or grow too large.
     async fn run(self, observations: &mpsc::Sender<Observation>) {
         let Self { saver, usage } = self;
@@ -178,7 +178,7 @@ impl WithFiles {
         let preparation = async {
             let _awaited = Awaited::begin(&slot.key.namespace);
             keeper.check_restart(&slot).await?;
-            let_save_catch_up(&keeper, &spec.key).await;
+            wait_for_final_save(&keeper, &spec.key).await;
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
             prepare(&keeper, &slot, &spec, ttl).await
         };
@@ -192,7 +192,7 @@ impl WithFiles {
         // `files` locks the working copy until `take_back`, so no later backend's state is overwritten.
         spec.files = Some(files.clone());
         let run = |sender| run_throttled(self.inner, self.clock, spec, desired, sender).boxed();
-        let is_gone = ends_gone(run, async { Some(care) }, &observations).await;
+        let is_gone = supervise_files(run, async { Some(care) }, &observations).await;
         slot.working_copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
@@ -208,7 +208,7 @@ async fn while_loading<T>(
 ) -> Option<std::result::Result<T, String>> {
     tokio::select! {
         biased;
-        () = end_desired(desired.clone()) => None,
+        () = end_requested(desired.clone()) => None,
         never = acknowledge_renewals(desired.clone(), clock, observations) => match never {},
         done = work => Some(done.map_err(|failure| failure.to_string())),
         () = sleep(PREPARE_MAX) => Some(Err(format!("it took more than {PREPARE_MAX:?}"))),
@@ -221,7 +221,7 @@ async fn prepare(
     slot: &Arc<KeySlot>,
     spec: &BackendSpec,
     ttl: Duration,
-) -> Result<(FilesDir, FilesCare)> {
+) -> Result<(FilesDir, FilesTasks)> {
     keeper.loaded.cancelled().await;
     let worker = KeyWorker::new(keeper, slot).await;
     let config = spec.files_config.clone().unwrap_or_default();
@@ -255,7 +255,7 @@ async fn prepare(
     let dir = FilesDir { path: slot.dir.join(DATA), as_of, downloaded, _permit: worker.permit.guard.clone() };
     let usage = UsageWatch::begin(&keeper.room, slot, limits).await;
     let saver = SaverTask::new(worker, files, SaverStart { is_saved, has_stray_writer });
-    Ok((dir, FilesCare { saver, usage }))
+    Ok((dir, FilesTasks { saver, usage }))
 }
 
 fn whole_second(unix_ms: u64) -> String {
@@ -271,9 +271,9 @@ async fn fail(backend: &str, what: &str, cause: &str, observations: &mpsc::Sende
 
 /// Supervises a backend, forwards its observations, and saves and measures its files while it runs. Returns
 /// true if all its processes are gone.
-async fn ends_gone(
+async fn supervise_files(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
-    care: impl Future<Output = Option<FilesCare>>,
+    care: impl Future<Output = Option<FilesTasks>>,
     observations: &mpsc::Sender<Observation>,
 ) -> bool {
     let (sender, mut observed) = mpsc::channel(observations.max_capacity());
@@ -337,7 +337,8 @@ impl Runtime for WithFiles {
         let watch = BackendWatch::new(keeper, &id);
         Box::pin(async move {
             let is_gone =
-                ends_gone(|sender| inner.adopt(id, link, desired, sender), watch.care(), &observations).await;
+                supervise_files(|sender| inner.adopt(id, link, desired, sender), watch.care(), &observations)
+                    .await;
             watch.end(is_gone);
         })
     }
@@ -363,10 +364,10 @@ impl Runtime for WithFiles {
         self.inner.exec(backend, request, streams)
     }
 
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        let Some(keeper) = &self.keeper else { return self.inner.end_left(id) };
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        let Some(keeper) = &self.keeper else { return self.inner.kill_leftovers(id) };
         let watch = BackendWatch::new(keeper, &id);
-        let ended = self.inner.end_left(id);
+        let ended = self.inner.kill_leftovers(id);
         Box::pin(async move {
             let left = ended.await;
             watch.end(left == Left::Nothing);

@@ -231,7 +231,7 @@ impl KeyWorker {
         let Self { keeper, permit } = self;
         let size = head.as_ref().map(Usage::of_save).unwrap_or_default();
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
-        let _promise = keeper.promise_room(size).await?;
+        let _promise = keeper.reserve_room(size).await?;
         let mut result = self.download(head, note.clone()).await;
         // Evict more and retry: other writers may have used the space, and small files have overhead.
         if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result

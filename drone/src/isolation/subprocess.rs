@@ -1,7 +1,7 @@
 //! Runs the firewall's programs, registering them so that the drone does not reap or kill them as orphans.
 
 use crate::inherited::orphans::guards;
-use crate::resources::ports::between_trials;
+use crate::resources::ports::with_port_lock;
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) fn run(command: &mut Command) -> io::Result<Output> {
         });
     }
     let mut known = guards();
-    let child = between_trials(|| command.spawn())?;
+    let child = with_port_lock(|| command.spawn())?;
     let pid = child.id().cast_signed();
     known.insert(pid);
     drop(known);

@@ -4,7 +4,7 @@
 //! directory, and sends no handshake to a controller.
 
 use crate::config::{Config, RuntimeKind};
-use crate::disk::data_dir::{ASIDE, read_cluster_id};
+use crate::disk::data_dir::{STAGING_PREFIX, read_cluster_id};
 use crate::disk::data_id::{self, Machine};
 use crate::disk::small_files;
 use crate::files::{FilesSettings, StoreVariables};
@@ -122,7 +122,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
 fn journals(data_dir: &Path) -> Vec<Option<Record>> {
     let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
     entries
-        .filter(|entry| !entry.file_name().to_string_lossy().starts_with(ASIDE))
+        .filter(|entry| !entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX))
         .filter_map(|entry| match small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX) {
             Ok(Content::Bytes(bytes)) => Some(Record::decode(&bytes).ok()),
             _ => None,

@@ -255,7 +255,7 @@ pub fn drone_name(given: Option<&str>, data_id: &str) -> String {
 
 /// Keeps backends from starving the drone and guards of memory or CPU, and logs any missing protection.
 fn take_precedence(config: &Config) {
-    if !precedence::stay_in_memory() {
+    if !precedence::lock_memory() {
         info!(
             "cannot lock the program in memory (CAP_IPC_LOCK): if backends use up the memory, renewals may wait for the disk"
         );
@@ -423,7 +423,7 @@ async fn run_on(
             .with_files(files)
             .with_addresses(isolation.as_ref().map(Isolation::addresses));
     let stop = CancellationToken::new();
-    let signals = tokio::spawn(pass_on_signals(inputs)?);
+    let signals = tokio::spawn(forward_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));
     // Do not wait for a controller: systemd stops a drone that starts slowly, which ends its backends.
     holdfast_logging::notify_started("running");
@@ -448,7 +448,7 @@ async fn run_on(
     Ok(result.map(drop)?)
 }
 
-fn pass_on_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
+fn forward_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;

@@ -36,13 +36,13 @@ const WRITTEN_BYTES: usize = 16 * 1024;
 
 /// A check's debounced result. A failure is reported at once, and later changes only if they persist.
 #[derive(Debug, Default)]
-struct Damped {
+struct Debounced {
     reported: Option<String>,
     last: Option<String>,
     in_a_row: u32,
 }
 
-impl Damped {
+impl Debounced {
     fn take(&mut self, problem: Option<String>) {
         self.in_a_row = if problem == self.last { self.in_a_row.saturating_add(1) } else { 1 };
         self.last = problem;
@@ -57,7 +57,7 @@ impl Damped {
 pub struct Checks {
     condition: watch::Sender<DroneCondition>,
     /// The result of each check, by its failure message, such as "cannot write in --data-dir".
-    results: Arc<Mutex<BTreeMap<&'static str, Damped>>>,
+    results: Arc<Mutex<BTreeMap<&'static str, Debounced>>>,
     asked: watch::Sender<()>,
 }
 
@@ -165,7 +165,7 @@ impl Checks {
     }
 
     async fn watch_memory(self, memory: MemoryPool) {
-        let mut short = Damped::default();
+        let mut short = Debounced::default();
         loop {
             let was_short = short.reported.is_some();
             short.take(memory.is_short(was_short).then(String::new));
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_failure_counts_at_once_and_anything_after_it_only_when_it_lasts() {
-        let mut damped = Damped::default();
+        let mut damped = Debounced::default();
         let mut reported = |result: char| {
             damped.take((result != '.').then(|| result.to_string()));
             damped.reported.clone().unwrap_or_else(|| ".".to_owned())

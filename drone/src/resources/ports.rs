@@ -26,7 +26,7 @@ const REPORT_TIME: Duration = Duration::from_secs(10);
 static TRIAL: Mutex<()> = Mutex::new(());
 
 /// Runs `start`, which spawns a child process, while no port is being tested.
-pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
+pub(crate) fn with_port_lock<T>(start: impl FnOnce() -> T) -> T {
     let _no_trial = TRIAL.lock();
     start()
 }
@@ -123,7 +123,7 @@ impl Ports {
 
     /// Test-binds `port`, or any port if it is 0, and returns the port that was bound.
     fn try_bind(&self, port: u16) -> io::Result<u16> {
-        between_trials(|| {
+        with_port_lock(|| {
             let bound = match TcpListener::bind((self.ip, port)) {
                 // Behind NAT the machine does not have its own address, so test the wildcard.
                 Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => {
@@ -145,22 +145,22 @@ impl Ports {
     /// Releases an ended backend's port and starts its cooldown. `own` is its key's own lease, if any.
     pub fn release(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         self.owners.remove(&address.port());
-        self.rest(address, own);
+        self.start_cooldown(address, own);
     }
 
     /// Delays the reuse of a former backend's port, unless another backend has it. Never shortens a cooldown.
-    pub(crate) fn rest(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
+    pub(crate) fn start_cooldown(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
-        self.rest_for(address.port(), rest);
+        self.extend_cooldown(address.port(), rest);
     }
 
     /// Starts the cooldown of ports that proxies may still route to, for backends unknown to this drone.
-    pub(crate) fn rest_routed(&mut self, RoutedPorts { ports, routed_ms }: RoutedPorts) {
+    pub(crate) fn start_routed_cooldown(&mut self, RoutedPorts { ports, routed_ms }: RoutedPorts) {
         let rest = Duration::from_millis(routed_ms).saturating_add(REPORT_TIME);
-        ports.into_iter().for_each(|port| self.rest_for(port, rest));
+        ports.into_iter().for_each(|port| self.extend_cooldown(port, rest));
     }
 
-    fn rest_for(&mut self, port: u16, rest: Duration) {
+    fn extend_cooldown(&mut self, port: u16, rest: Duration) {
         let rest = match self.owners.get(&port) {
             Some(Owner::Backend { .. }) => return,
             Some(Owner::Ended(at, other)) => rest.max(other.saturating_sub(at.elapsed())),
@@ -241,7 +241,7 @@ mod tests {
                     while !over.load(Ordering::Relaxed) {
                         let mut command = Command::new("true");
                         command.stdin(Stdio::null());
-                        let child = between_trials(|| command.spawn());
+                        let child = with_port_lock(|| command.spawn());
                         assert!(child.unwrap().wait().unwrap().success());
                     }
                 });

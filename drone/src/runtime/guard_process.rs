@@ -1,7 +1,7 @@
 //! Starts or adopts a guard's process, and writes to it.
 
 use super::guard_program::GuardProgram;
-use super::leftovers::{Family, KnownGuard};
+use super::leftovers::{ChildRegistry, KnownGuard};
 use super::vfork;
 use crate::disk::data_dir::{BackendPaths, BackendsDir};
 use crate::inherited::adopt::{Link, ProcessHandle};
@@ -57,7 +57,7 @@ pub(super) struct Guard {
 impl Guard {
     /// Starts the [`GuardProgram`] if possible, or else `program`. The guard does nothing until it is armed.
     pub(super) fn start(
-        family: &Family,
+        family: &ChildRegistry,
         program: &Path,
         backend: &str,
         log: File,

@@ -6,7 +6,7 @@
 use super::evidence::Suspects;
 use crate::disk::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::inherited::orphans::guards;
-use crate::resources::ports::between_trials;
+use crate::resources::ports::with_port_lock;
 use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
 use holdfast_guard::hunt::{Hunt, end_child, hidden_children};
@@ -32,7 +32,7 @@ static LOOKS: Semaphore = Semaphore::const_new(8);
 
 /// Distinguishes a dead guard's processes from the drone's other children: guards, and those that predate it.
 #[derive(Debug, Clone)]
-pub(super) struct Family {
+pub(super) struct ChildRegistry {
     own_pid: i32,
     /// The children that predate the drone, each as its pid and [`Process::started`].
     inherited: Arc<HashSet<(i32, u64)>>,
@@ -56,7 +56,7 @@ impl Drop for KnownGuard {
     }
 }
 
-impl Family {
+impl ChildRegistry {
     /// Records the children that this process already has.
     pub(super) fn new() -> io::Result<Self> {
         let own_pid = Pid::this().as_raw();
@@ -72,7 +72,7 @@ impl Family {
     /// Starts a guard. `start` returns its process id, and must not wait for the exec.
     pub(super) fn spawn(&self, start: impl FnOnce() -> io::Result<i32>) -> io::Result<KnownGuard> {
         let mut known = guards();
-        let pid = between_trials(start)?;
+        let pid = with_port_lock(start)?;
         known.insert(pid);
         drop(known);
         let started = processes::one(pid).ok().flatten().map_or(0, |guard| guard.started);
@@ -207,7 +207,7 @@ fn split(
 }
 
 /// Kills a backend's guard and processes, until none is found and the guard's log is unlocked.
-pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
+pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
     let (id, mark) = (backend.clone(), dirs.mark(&backend));
     let look = move || {
         let (left, mut unseen) = split(&processes::all()?, |process| {
@@ -318,7 +318,7 @@ mod tests {
 
     /// Unreadable processes count as unmarked. Otherwise any that is ending on the machine would fail the hunt, and hide
     /// what it has killed.
-    fn hunt(family: &Family, since: u64) -> bool {
+    fn hunt(family: &ChildRegistry, since: u64) -> bool {
         let mark_of = |pid| Ok(processes::variable(pid, ENV_BACKEND_DIR).unwrap_or_default());
         (0..500)
             .find_map(|_| {
@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn a_hunt_leaves_out_what_is_older_or_has_another_backends_mark() {
         let _alone = ONE_HUNTER.blocking_lock();
-        let family = Family::new().unwrap();
+        let family = ChildRegistry::new().unwrap();
         let of_another = leave(Some("/data/backends/other/work"));
         assert!(!hunt(&family, 0));
         let unmarked = leave(None);
@@ -370,7 +370,7 @@ mod tests {
                 .spawn()
                 .unwrap()
         });
-        end_left(dirs, "ba-of-8c4fa31".to_owned()).await;
+        kill_leftovers(dirs, "ba-of-8c4fa31".to_owned()).await;
         let ended = [&mut own, &mut of_another_cluster].map(|child| child.try_wait().unwrap().is_some());
         for mut child in [own, of_another_cluster] {
             let _ = (child.kill(), child.wait());
@@ -395,7 +395,7 @@ mod tests {
             command.stderr(std::fs::File::create(&log).unwrap());
             // The hunts of other tests in this process spare it.
             command.env(ENV_BACKEND_DIR, "/data/backends/other/work");
-            between_trials(|| command.spawn()).unwrap()
+            with_port_lock(|| command.spawn()).unwrap()
         };
         let (mut guard, mut watchdog) = (start("holdfast-drone"), start(WATCHDOG_NAME.to_str().unwrap()));
         let end = Instant::now() + Duration::from_secs(20);
@@ -405,7 +405,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         }
-        tokio::time::timeout(Duration::from_secs(20), end_left(dirs, "ba".into())).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(20), kill_leftovers(dirs, "ba".into())).await.unwrap();
         // Another test may have reaped them.
         let _ = (guard.wait(), watchdog.wait());
         let was_woken =
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn nothing_is_read_of_a_process_while_guards_cannot_be_started() {
         let _alone = ONE_HUNTER.blocking_lock();
-        let family = Family::new().unwrap();
+        let family = ChildRegistry::new().unwrap();
         let mark_of = |_| {
             assert!(crate::inherited::orphans::GUARDS.try_lock().is_some());
             Ok(None)
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn a_process_whose_number_means_another_one_by_now_is_spared() {
         let _alone = ONE_HUNTER.blocking_lock();
-        let family = Family::new().unwrap();
+        let family = ChildRegistry::new().unwrap();
         let other = leave(None);
         let before = Process { started: other.started - 1, ..other };
         family.end(&[before], |pid| kill(pid, Signal::SIGKILL).unwrap());

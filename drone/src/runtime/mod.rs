@@ -200,5 +200,5 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Kills an inherited backend's guard and then its remaining processes, until none is found. The result
     /// is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left>;
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left>;
 }

@@ -239,7 +239,7 @@ fn open_or_make(base: &Path, names: &[String], user: Option<&str>) -> Result<Pat
         };
         directory = opened.map_err(|e| problem(&path, e))?;
     }
-    match user.map_or(Ok(()), |user| user.let_write(&directory)) {
+    match user.map_or(Ok(()), |user| user.make_writable(&directory)) {
         Ok(()) | Err(Errno::EROFS) => Ok(path),
         Err(e) => Err(FieldError::new(
             FIELD,

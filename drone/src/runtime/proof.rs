@@ -6,7 +6,7 @@ use super::permit;
 use crate::disk::data_dir::BackendsDir;
 use holdfast_agent::{Left, Proof};
 use holdfast_api::lease::KILL_MS_MAX;
-use holdfast_guard::hunt::Remains;
+use holdfast_guard::hunt::Leftovers;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
             Left::Nothing
         }
         Proof::EmptyCgroup(id) => {
-            let remains = Arc::new(Remains::new(&id, Some(permit::path(&dirs.path().join(backend)))));
+            let remains = Arc::new(Leftovers::new(&id, Some(permit::path(&dirs.path().join(backend)))));
             hunt_down(backend, move || remains.look()).await;
             Left::Nothing
         }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tracing::error;
 
 /// Pause between attempts to kill the backend of a panicked task.
-const AGAIN: Duration = Duration::from_secs(1);
+const KILL_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub struct Supervised {
     inner: Arc<dyn Runtime>,
@@ -28,7 +28,7 @@ impl Supervised {
         Self { inner }
     }
 
-    /// Runs a backend's task. If it panics, kills the backend with [`Runtime::end_left`] and reports that.
+    /// Runs a backend's task. If it panics, kills the backend with [`Runtime::kill_leftovers`] and reports that.
     fn supervise(
         &self,
         id: String,
@@ -42,9 +42,9 @@ impl Supervised {
             }
             error!(backend = id, "the supervisor task panicked: killing the backend");
             let left = loop {
-                match survives(async { inner.end_left(id.clone()).await }).await {
+                match survives(async { inner.kill_leftovers(id.clone()).await }).await {
                     Some(left) => break left,
-                    None => sleep(AGAIN).await,
+                    None => sleep(KILL_RETRY_PAUSE).await,
                 }
             };
             tell(
@@ -106,7 +106,7 @@ impl Runtime for Supervised {
         self.inner.exec(backend, request, streams)
     }
 
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        self.inner.end_left(id)
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        self.inner.kill_leftovers(id)
     }
 }

@@ -1,6 +1,6 @@
 //! Throttles the starts of backends, by namespace.
 
-use super::watcher::{acknowledge_renewals, end_desired, tell};
+use super::watcher::{acknowledge_renewals, end_requested, tell};
 use super::{BackendSpec, Runtime};
 use holdfast_agent::{Desired, DroneClock, Observation};
 use holdfast_files::{Load, ThrottlePermit};
@@ -18,7 +18,7 @@ pub(crate) async fn run_throttled(
     let mut permit = tokio::select! {
         biased;
         permit = ThrottlePermit::take(&spec.key.namespace, Load::Start) => Some(permit),
-        () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
+        () = end_requested(desired.clone()) => return tell(&observations, Observation::Gone).await,
         never = acknowledge_renewals(desired.clone(), clock, &observations) => match never {},
     };
     let (sender, mut observed) = mpsc::channel(observations.max_capacity());

@@ -98,7 +98,7 @@ unsafe fn close_others(kept: Option<RawFd>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resources::ports::between_trials;
+    use crate::resources::ports::with_port_lock;
     use nix::sys::wait::{WaitStatus, waitpid};
     use std::fs::{self, File};
 
@@ -116,7 +116,7 @@ mod tests {
             GROUP.store(libc::getpgrp(), Ordering::SeqCst);
         };
         // SAFETY: the closure makes only system calls and an atomic store.
-        let pid = between_trials(|| unsafe { spawn(streams, Some(kept.as_raw_fd()), hang) }).unwrap();
+        let pid = with_port_lock(|| unsafe { spawn(streams, Some(kept.as_raw_fd()), hang) }).unwrap();
 
         let entries = fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
         let open: Vec<RawFd> =

@@ -208,7 +208,7 @@ pub(crate) async fn acknowledge_renewals(
 }
 
 /// Waits until termination is requested, or forever if the sender is dropped.
-pub(crate) async fn end_desired(mut desired: watch::Receiver<Desired>) {
+pub(crate) async fn end_requested(mut desired: watch::Receiver<Desired>) {
     if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
         std::future::pending::<()>().await;
     }

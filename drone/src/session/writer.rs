@@ -71,7 +71,7 @@ impl Writer<'_> {
                 () = stop.cancelled() => {
                     // Flush the agent's last messages, which include the states that it was holding back.
                     std::iter::from_fn(|| self.messages.try_recv().ok()).for_each(|message| backlog.push(message));
-                    let rest = backlog.frames(SendQueue::next_regardless);
+                    let rest = backlog.frames(SendQueue::next_past_window);
                     let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;
                     return End::Stopping;
                 }
@@ -184,7 +184,7 @@ mod tests {
         assert!((1..6 * 1024).contains(&ahead), "{ahead} bytes");
         backlog.push(MessageFromDrone::RenewKeys(RenewKeysRequest { local_time: 1, keys: Vec::new() }));
         assert_eq!(texts(&backlog.frames(SendQueue::next)), [r#"{"RenewKeys":{"local_time":1,"keys":[]}}"#]);
-        assert_eq!(texts(&backlog.frames(SendQueue::next_regardless)).len(), 1000);
+        assert_eq!(texts(&backlog.frames(SendQueue::next_past_window)).len(), 1000);
     }
 
     #[test]

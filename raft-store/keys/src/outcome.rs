@@ -55,7 +55,7 @@ pub enum KeyNotice {
     },
     /// There is a new [`crate::KeyEventRecord`].
     Event,
-    /// A lease was renewed. Emitted only if [`holdfast_tables::Txn::tell_renewals`] has enabled it.
+    /// A lease was renewed. Emitted only if [`holdfast_tables::Txn::emit_renewals`] has enabled it.
     Renewed(Renewal),
 }
 

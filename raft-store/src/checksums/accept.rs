@@ -32,7 +32,7 @@ const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 const COMMIT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Accepts `value` as the checksum at `index`, if this replica leads. Returns whether anything changed.
-pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bool, MemberError> {
+pub async fn accept_if_leader(replica: &Replica, index: u64, value: u64) -> Result<bool, MemberError> {
     if let Some(why) = replica.stopped() {
         return Err(MemberError::Stopped(why));
     }

@@ -38,7 +38,7 @@ use tokio::time::Instant;
 /// How often a replica checks whether it has published a new checksum.
 const POLL_EVERY: Duration = Duration::from_millis(250);
 /// How often a replica exchanges checksums with its peers when it has published no new one.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to wait for missing checksums before a disagreement without a majority counts as a split.
 const UNDECIDED_MAX: Duration = Duration::from_secs(10);
@@ -120,7 +120,7 @@ pub async fn run(replica: Arc<Replica>) {
     loop {
         match poll(&replica, &mut watch).await {
             Ok(None) => {}
-            Ok(Some(stop)) => return stop_for_good(&replica, stop).await,
+            Ok(Some(stop)) => return stop_diverged(&replica, stop).await,
             Err(error) => return replica.life.fail(error.to_string()),
         }
         tokio::select! {
@@ -137,7 +137,7 @@ async fn poll(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, Stat
     let newest = state.own.keys().next_back().copied().unwrap_or(0);
     checksums.seen().own.clone_from(&state.own);
     let now = Instant::now();
-    if watch.asked.is_none_or(|(at, index)| index != newest || now.duration_since(at) >= ASK_EVERY) {
+    if watch.asked.is_none_or(|(at, index)| index != newest || now.duration_since(at) >= EXCHANGE_INTERVAL) {
         watch.asked = Some((now, newest));
         ask_all(replica, &state).await;
     }
@@ -183,7 +183,7 @@ async fn poll(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, Stat
         }
         _ => None,
     };
-    let note = keep_note(
+    let note = persist_split(
         replica,
         note,
         &state.record,
@@ -236,7 +236,7 @@ async fn ask_all(replica: &Replica, state: &State) {
 
 /// Updates, persists and returns the local note that checksums differ without a majority. The note keeps this
 /// replica refusing acquisitions across restarts, even if no leader has recorded the difference.
-async fn keep_note(
+async fn persist_split(
     replica: &Replica,
     note: Option<Note>,
     record: &ChecksumsRecord,
@@ -348,7 +348,7 @@ fn say(watch: &mut Watch, status: &ChecksumStatus) {
 }
 
 /// Stops a diverged replica permanently: writes the stop marker, hands over leadership and shuts down.
-async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
+async fn stop_diverged(replica: &Replica, Stop { why, successors }: Stop) {
     let why = format!(
         "{why}. The state of this replica (member {}) is wrong, so it has stopped permanently. Remove the member (holdfast \
          cluster remove {}), empty {}, start the controller again and add it (holdfast cluster add)",

@@ -119,7 +119,7 @@ impl Checksums {
 
     /// Returns whether a snapshot waits for a checksum after index `published`. If so, an idle leader should
     /// write entries up to the next checksum.
-    pub fn is_awaited_beyond(&self, published: u64) -> bool {
+    pub fn awaits_checksum_after(&self, published: u64) -> bool {
         self.awaited.load(Ordering::Acquire) > published
     }
 
@@ -163,12 +163,12 @@ mod tests {
         let began = Instant::now();
         assert_eq!(checksums.confirm_within(40, timeout).await, Ok(()));
         assert!(began.elapsed() >= timeout, "it was not waited for");
-        assert!(!checksums.is_awaited_beyond(0), "no one waits any more");
+        assert!(!checksums.awaits_checksum_after(0), "no one waits any more");
         // A checksum of a majority that does not cover its end is not enough; one that does sends it at once.
         let forever = Duration::from_secs(3600);
         checksums.agreed.send_replace(32);
         let answers = async {
-            assert!(checksums.is_awaited_beyond(32) && !checksums.is_awaited_beyond(40));
+            assert!(checksums.awaits_checksum_after(32) && !checksums.awaits_checksum_after(40));
             checksums.agreed.send_replace(48)
         };
         let (sent, _) = tokio::join!(checksums.confirm_within(40, forever), answers);

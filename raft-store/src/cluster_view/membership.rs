@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 /// How long a removed member's connections stay open, so that its requests in flight get responses.
-const GONE_GRACE: Duration = Duration::from_millis(500);
+const REMOVAL_GRACE: Duration = Duration::from_millis(500);
 
 /// The applied membership, every id that was ever in one, and the format level, all as of the same entry.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl MembershipView {
     }
 
     /// Caches the effective membership, which may be uncommitted.
-    pub fn set_in_force(&self, stored: &StoredMembership) {
+    pub fn set_effective(&self, stored: &StoredMembership) {
         let members = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
         *self.members.lock() = members;
         let learners = stored.membership().non_write_voter_ids().collect();
@@ -131,7 +131,7 @@ impl MembershipView {
             // Unreachable, because `self` owns the sender.
             std::future::pending::<()>().await;
         }
-        tokio::time::sleep(GONE_GRACE).await;
+        tokio::time::sleep(REMOVAL_GRACE).await;
     }
 
     /// Marks this member as removed from the cluster.

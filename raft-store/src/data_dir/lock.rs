@@ -15,7 +15,7 @@ use std::sync::Once;
 pub const RESTORING: &str = "RESTORING";
 
 /// The permissions of the group and of others.
-const NOT_THE_OWNER: u32 = 0o077;
+const GROUP_OTHER_BITS: u32 = 0o077;
 /// The mode bit of a directory that all users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
@@ -32,7 +32,7 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
         .map_err(storage("creating the data directory", dir))?;
     let is_nothing = |entry: fs::DirEntry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found"));
     if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().all(is_nothing)) {
-        // Ignore a failure: `lock_whole_dir` retries, and logs a warning.
+        // Ignore a failure: `lock_usable_dir` retries, and logs a warning.
         let _ = make_private(dir);
     }
     let path = dir.join("LOCK");
@@ -46,7 +46,7 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
 
 /// Like [`lock_dir`], but refuses a directory that a replica cannot run on: one of a newer version, of format
 /// 0, or of an unfinished restore.
-pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
+pub fn lock_usable_dir(dir: &Path) -> Result<File, OpenError> {
     old_directory::refuse(dir).map_err(storage("opening the data directory", dir))?;
     let lock = lock_dir(dir)?;
     format_file::check(dir).map_err(storage("opening the data directory", dir))?;
@@ -66,9 +66,9 @@ pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
 /// Denies other users, such as a local drone's backends, access to `dir`. Fails if another user owns it.
 fn make_private(dir: &Path) -> io::Result<()> {
     match fs::metadata(dir)?.permissions().mode() & 0o7777 {
-        mode if mode & NOT_THE_OWNER == 0 => Ok(()),
+        mode if mode & GROUP_OTHER_BITS == 0 => Ok(()),
         mode if mode & STICKY != 0 => Err(io::Error::other("it is a shared directory")),
-        mode => fs::set_permissions(dir, Permissions::from_mode(mode & !NOT_THE_OWNER)),
+        mode => fs::set_permissions(dir, Permissions::from_mode(mode & !GROUP_OTHER_BITS)),
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
             lock_dir(&dir).unwrap();
             fs::remove_file(dir.join("LOCK")).unwrap();
             assert_eq!(mode(&dir), before);
-            lock_whole_dir(&dir).unwrap();
+            lock_usable_dir(&dir).unwrap();
             assert_eq!(mode(&dir), after);
         }
     }

@@ -15,11 +15,11 @@ const SLOW_FACTOR: u32 = 4;
 /// Replaces [`NEAR`] as the round-trip limit for the leader's own links, so that leadership does not flap.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
 /// For this long, a member that handed over because leading slowed it down is not chosen again for its speed.
-const WAS_SLOW_FOR: Duration = Duration::from_secs(3_600);
+const SLOW_LEADER_COOLDOWN: Duration = Duration::from_secs(3_600);
 /// The limit on the factor by which inconclusive elections lengthen the timeout, to allow for slow disks.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
-const HAND_OVER_AGAIN: u32 = 10;
+const HAND_OVER_COOLDOWN: u32 = 10;
 
 /// The voter sets, each of which must have a majority in a quorum. A joint membership has two.
 #[derive(Debug, Clone, Default)]
@@ -299,7 +299,7 @@ impl Decider {
         let (since, index) = *self.outranked.get_or_insert((now, own.last_log.map_or(0, |id| id.index)));
         let has_just_tried = self
             .handed_over
-            .is_some_and(|(term, at)| term == own.term && now < at + steady * HAND_OVER_AGAIN);
+            .is_some_and(|(term, at)| term == own.term && now < at + steady * HAND_OVER_COOLDOWN);
         if now < since + steady || has_just_tried {
             return None;
         }
@@ -321,7 +321,8 @@ impl Decider {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {
             let stayed_slow = quorum.is_none_or(|quorum| quorum > *slow / 2);
-            now > *at + WAS_SLOW_FOR || ((*at + steady..*at + steady * 2).contains(&now) && stayed_slow)
+            now > *at + SLOW_LEADER_COOLDOWN
+                || ((*at + steady..*at + steady * 2).contains(&now) && stayed_slow)
         });
         self.was_slow.is_some()
     }

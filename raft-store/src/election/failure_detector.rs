@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// How many round-trip times are kept per member. They span eight election timeouts.
-const TRIPS_KEPT: usize = 32;
+const RTT_SAMPLES: usize = 32;
 
 /// A link to another member over which status messages (pulses) pass in both directions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +37,7 @@ struct Peer {
 
 impl Peer {
     fn measure(&mut self, trip: Duration) {
-        if self.trips.len() == TRIPS_KEPT {
+        if self.trips.len() == RTT_SAMPLES {
             self.trips.pop_front();
         }
         self.trips.push_back(trip);

@@ -114,7 +114,7 @@ pub async fn run<E: Elector>(elector: &E) {
         let outlook = Outlook { role: pulse.role, leader, heard };
         let (pulse, is_news) = publish(elector, pulse, &outlook);
         log.note(&own, &links, leader);
-        end_back_offs(elector, &links, &mut linked);
+        reset_backoffs(elector, &links, &mut linked);
 
         let (is_due, is_silent_due) = (now >= due, now >= silent_due);
         for member in others.iter().copied() {
@@ -166,7 +166,7 @@ pub async fn run<E: Elector>(elector: &E) {
 
 /// Resets the replication backoff of each member that has just become reachable or has restarted. `linked`
 /// holds the reachable members of the previous call, each with its count of process starts.
-fn end_back_offs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, u64)>) {
+fn reset_backoffs(elector: &impl Elector, links: &Links, linked: &mut Vec<(u64, u64)>) {
     let now = links.iter().map(|(member, link)| (*member, link.pulse.number.0));
     let earlier = std::mem::replace(linked, now.collect());
     for (member, _) in linked.iter().filter(|link| !earlier.contains(link)) {

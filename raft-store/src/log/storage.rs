@@ -60,7 +60,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         range: RB,
     ) -> io::Result<Vec<LogEntry>> {
         let (start, end) = bounds(&range);
-        self.read_aside(start, end, u64::MAX, usize::MAX).await
+        self.read_off_thread(start, end, u64::MAX, usize::MAX).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -68,7 +68,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
-        let entries = self.read_aside(start, end, READ_ENTRIES_MAX, READ_BYTES_MAX).await?;
+        let entries = self.read_off_thread(start, end, READ_ENTRIES_MAX, READ_BYTES_MAX).await?;
         // openraft forbids an empty result, and purges no entry that a stream may still read.
         if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
             return Err(io_error(format!("the log lacks entry {start}, which replication needs")));

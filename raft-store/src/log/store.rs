@@ -10,8 +10,8 @@
 //! Replication and apply read from the tail in memory, which always holds what is not yet on disk.
 
 use super::tables::{
-    CF_LOG, CF_META, KEY_COMMITTED, KEY_NAMING, KEY_PURGED, KEY_STARTS, KEY_VOTE, check_first_after,
-    index_key, last_on_disk, open_db, read_disk, read_meta, table, write_meta,
+    CF_LOG, CF_META, KEY_COMMITTED, KEY_NAMING, KEY_PURGED, KEY_STARTS, KEY_VOTE, check_no_gap, index_key,
+    last_on_disk, open_db, read_disk, read_meta, table, write_meta,
 };
 use super::tail::Tail;
 use super::writer::{BeforePurge, LogInner, Op, write_batch};
@@ -19,8 +19,8 @@ use crate::identity::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogEntry, LogId, Vote};
-use crate::rocksdb::health::{background_errors, check_tables, read_through};
-use crate::system::files::{io_error, make_dir_whole, sync_parent};
+use crate::rocksdb::health::{background_errors, check_tables, scrub_table};
+use crate::system::files::{io_error, make_dir_atomically, sync_parent};
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
 use bytes::Bytes;
@@ -43,7 +43,7 @@ impl LogStore {
     pub fn open(dir: &Path, stamper: Arc<Stamper>, before_purge: BeforePurge) -> io::Result<Self> {
         if !dir.try_exists()? {
             // Create the database atomically, since RocksDB takes several steps and the power may fail.
-            make_dir_whole(dir, |aside| open_db(aside).map(drop))?;
+            make_dir_atomically(dir, |aside| open_db(aside).map(drop))?;
         }
         let db = open_db(dir)?;
         sync_parent(dir)?;
@@ -58,7 +58,7 @@ impl LogStore {
         if let Some(purged) = purged
             && last.is_some_and(|last| last.index > purged.index)
         {
-            check_first_after(&db, purged.index)?;
+            check_no_gap(&db, purged.index)?;
         }
         let tail = Tail {
             first: next,
@@ -180,12 +180,12 @@ impl LogStore {
         background_errors(&self.shared.db)
     }
 
-    /// Reads the whole log from disk to verify every checksum. See [`read_through`].
+    /// Reads the whole log from disk to verify every checksum. See [`scrub_table`].
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         let db = &self.shared.db;
         for name in [CF_LOG, CF_META] {
             let cf = table(db, name)?;
-            read_through(db, cf, &mut pause)?;
+            scrub_table(db, cf, &mut pause)?;
         }
         check_tables(db, db.path(), &mut pause)
     }
@@ -241,7 +241,7 @@ impl LogStore {
     }
 
     /// Like [`Self::read`], but does disk reads on a blocking thread.
-    pub(super) async fn read_aside(
+    pub(super) async fn read_off_thread(
         &self,
         start: u64,
         end: u64,

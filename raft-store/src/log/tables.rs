@@ -104,7 +104,7 @@ pub fn last_on_disk(db: &DB, purged: Option<LogId>) -> io::Result<Option<LogEntr
 }
 
 /// Checks that the log continues right after its purged part.
-pub fn check_first_after(db: &DB, purged: u64) -> io::Result<()> {
+pub fn check_no_gap(db: &DB, purged: u64) -> io::Result<()> {
     let cf = table(db, CF_LOG)?;
     match db.iterator_cf(cf, IteratorMode::From(&index_key(purged + 1), Direction::Forward)).next() {
         Some(Ok((key, _))) if *key == index_key(purged + 1) => Ok(()),

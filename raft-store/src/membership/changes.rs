@@ -2,14 +2,14 @@
 
 use super::hand_over::hand_over;
 use super::loopback::{MemberAddresses, check_reachable};
-use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
+use super::reachability::{answer_as_follower, ask_followers, check_addr_reaches};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::election::run::Elector;
 use crate::identity::naming::{CHOSEN_IDS, MEMBERS_MAX};
 use crate::raft::types::{JointChange, LogId, Member};
 use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
-use crate::transport::hello::lacks_level;
+use crate::transport::hello::level_error;
 use crate::transport::wire::{Mode, Opening};
 use holdfast_state::files::CopyReads;
 use holdfast_tables::{MEMBER_ID_RANGES_MAX, MemberIdsRecord, View};
@@ -72,7 +72,7 @@ pub fn settled_voters(
 }
 
 /// Makes the change if this replica leads. A follower only checks that it can reach the new address.
-pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<MemberChanged, MemberError> {
+pub async fn change_if_leader(replica: &Replica, change: MemberChange) -> Result<MemberChanged, MemberError> {
     if let Some(why) = replica.removed() {
         return Err(MemberError::Stopped(why));
     }
@@ -174,7 +174,7 @@ impl Present<'_> {
         }
         let level = self.replica.endpoint.membership.format_level();
         if !versions.has_level(level) {
-            return Err(MemberError::Unsafe(lacks_level(&peer_addr, &versions, level)));
+            return Err(MemberError::Unsafe(level_error(&peer_addr, &versions, level)));
         }
         if self.nodes.len() >= MEMBERS_MAX {
             let problem = format!("exceeds the limit of {MEMBERS_MAX} members");
@@ -201,7 +201,7 @@ impl Present<'_> {
             && let Some(own) = self.nodes.get(&replica.id())
         {
             // Dial this member's own name only to get it into the resolver's cache, which the check reads.
-            let _ = check_leads_to(replica, replica.id(), own).await;
+            let _ = check_addr_reaches(replica, replica.id(), own).await;
         }
         let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
             peer_addr: &node.peer_addr,
@@ -231,7 +231,7 @@ impl Present<'_> {
         let node = Member { peer_addr, identity: known.identity };
         let reached = match id == self.replica.id() {
             // A member cannot dial itself, so ask the process at the address for its identity instead.
-            true => check_leads_to(self.replica, id, &node).await.map_err(|error| error.to_string()),
+            true => check_addr_reaches(self.replica, id, &node).await.map_err(|error| error.to_string()),
             false => dial(&self.replica.endpoint, id, &node, Mode::Rpc).await.map(drop),
         };
         reached.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;

@@ -144,7 +144,7 @@ fn first_level(members: &[(&str, &Versions)], begun: Option<u32>) -> Result<u32,
 }
 
 /// Fails if the member at `addr` already has a cluster id or member id other than `wanted`.
-fn check_bound(addr: &str, held: Option<&Naming>, wanted: &Naming) -> Result<(), InitError> {
+fn check_same_naming(addr: &str, held: Option<&Naming>, wanted: &Naming) -> Result<(), InitError> {
     let Some(held) = held.filter(|held| !held.is_same_member(wanted)) else { return Ok(()) };
     let to = match &held.founding {
         Some(founding) => format!(
@@ -241,11 +241,11 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
         return Err(InitError::OtherToken);
     }
     for (at, (addr, answer)) in members.iter().zip(&answers).enumerate() {
-        check_bound(addr, answer.naming.as_ref(), &name(at, &[]))?;
+        check_same_naming(addr, answer.naming.as_ref(), &name(at, &[]))?;
     }
     let failed = |error: std::io::Error| InitError::Storage(error.to_string());
     let held = here.name(name(own, &[])).await.map_err(failed)?;
-    check_bound(&members[own], Some(&held), &name(own, &[]))?;
+    check_same_naming(&members[own], Some(&held), &name(own, &[]))?;
     let others: Vec<usize> = (0..members.len()).filter(|at| *at != own).collect();
     let addrs: Vec<String> = others.iter().map(|at| members[*at].clone()).collect();
     let bind = |at: &usize| Opening::Bind(Bind { identity: answers[*at].identity, naming: name(*at, &[]) });
@@ -256,11 +256,11 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
             let why = "it has lost its disk since it was asked who it is".to_owned();
             return Err(InitError::NoAnswer { addr: addr.clone(), why });
         }
-        check_bound(addr, held.as_ref(), &name(*at, &[]))?;
+        check_same_naming(addr, held.as_ref(), &name(*at, &[]))?;
     }
     let identities: Vec<DiskIdentity> = answers.iter().map(|answer| answer.identity).collect();
     let held = here.name(name(own, &identities)).await.map_err(failed)?;
-    check_bound(&members[own], Some(&held), &name(own, &[]))?;
+    check_same_naming(&members[own], Some(&held), &name(own, &[]))?;
     tracing::info!(%cluster_id, members = members.join(","), "all members have answered the init");
     let members = ids.iter().copied().zip(members.iter().cloned()).collect();
     Ok(Initialised { cluster_id, members })
@@ -336,10 +336,10 @@ mod tests {
     fn a_member_that_is_bound_elsewhere_is_named() {
         let name =
             |cluster: &str, member_id| Naming { cluster_id: cluster.into(), member_id, founding: None };
-        assert_eq!(check_bound("a:1", None, &name("c", 1)), Ok(()));
-        assert_eq!(check_bound("a:1", Some(&name("c", 1)), &name("c", 1)), Ok(()));
+        assert_eq!(check_same_naming("a:1", None, &name("c", 1)), Ok(()));
+        assert_eq!(check_same_naming("a:1", Some(&name("c", 1)), &name("c", 1)), Ok(()));
         for other in [name("d", 1), name("c", 2)] {
-            let refused = check_bound("a:1", Some(&other), &name("c", 1));
+            let refused = check_same_naming("a:1", Some(&other), &name("c", 1));
             assert!(matches!(refused, Err(InitError::Bound { addr, .. }) if addr == "a:1"));
         }
     }

@@ -35,7 +35,7 @@ const PEER_CHECK_EVERY: Duration = Duration::from_secs(2);
 const FAILED_ROUNDS: usize = 3;
 
 /// Checks that the address of `node` reaches the disk of member `id`, which may be this member.
-pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result<(), OpenError> {
+pub async fn check_addr_reaches(replica: &Replica, id: u64, node: &Member) -> Result<(), OpenError> {
     let addr = node.peer_addr.as_str();
     let names = certificates::names(&replica.naming.cluster_id, id, [addr]);
     let question = Greeting::new(Opening::Identify);
@@ -65,7 +65,7 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
         MemberChange::Move { id, peer_addr } if is_new(&peer_addr) => match membership.get_node(&id) {
             Some(known) => {
                 let node = Member { peer_addr, identity: known.identity };
-                check_leads_to(replica, id, &node).await.map_err(|error| error.to_string())
+                check_addr_reaches(replica, id, &node).await.map_err(|error| error.to_string())
             }
             None => Ok(()),
         },
@@ -140,7 +140,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
     }
     let node = replica.endpoint.membership.member(replica.id())?;
     // Ignore a refused certificate: it is not the address's fault, and the peers report it.
-    let Err(OpenError::Network(why)) = check_leads_to(replica, replica.id(), &node).await else {
+    let Err(OpenError::Network(why)) = check_addr_reaches(replica, replica.id(), &node).await else {
         return None;
     };
     Some(format!("it listens on {}, and {OWN_ADDRESS_PROBLEM} ({why})", replica.config.peer_listen))

@@ -5,7 +5,7 @@
 
 use crate::api::{OpenError, StoreConfig, storage};
 use crate::cluster_view::checksums::Checksums;
-use crate::data_dir::lock::lock_whole_dir;
+use crate::data_dir::lock::lock_usable_dir;
 use crate::identity::address::{host, is_local_url};
 use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
@@ -68,7 +68,7 @@ impl Waiting {
     pub async fn open(config: &StoreConfig) -> Result<Option<Self>, OpenError> {
         let dir = config.data_dir.clone();
         let log_dir = config.data_dir.join("log");
-        let lock = lock_whole_dir(&dir)?;
+        let lock = lock_usable_dir(&dir)?;
         // Refuse a permanently stopped replica before it can be assigned another id.
         Checksums::open(&dir)?;
         let opening = {

@@ -9,10 +9,10 @@ use crate::snapshot::store::{SnapshotData, Snapshots};
 use crate::transport::client::{RpcClient, RpcClients, RpcError, connect};
 use crate::transport::confirmations::Moment;
 use crate::transport::contacts::Problem;
-use crate::transport::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay, Hurries};
+use crate::transport::empty_append_delay::{CommitWaiters, EMPTY_APPEND_DELAY, EmptyAppendDelay};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, is_sending};
-use crate::transport::known_prefix::skip_known;
+use crate::transport::known_prefix::predicted_response;
 use crate::transport::learner_gate::{LearnerGate, PROMOTION_POLL};
 use crate::transport::spares::Spares;
 use crate::transport::wire::{Append, AppendReply, Mode, Reply, Request, StreamReply, VoteAsk};
@@ -42,7 +42,7 @@ type StreamItem = Result<AppendResult<C>, RPCError<C>>;
 pub struct PeerFactory {
     pub endpoint: Arc<Endpoint>,
     pub checksums: Arc<Checksums>,
-    pub hurries: Arc<Hurries>,
+    pub hurries: Arc<CommitWaiters>,
     pub snapshots: Arc<Snapshots>,
     /// Shared connections for pulses, votes and heartbeats. openraft creates a client per vote and per term,
     /// but pulses keep these connections open.
@@ -85,7 +85,7 @@ pub struct PeerNetwork {
     rpc: Arc<RpcClient>,
     endpoint: Arc<Endpoint>,
     checksums: Arc<Checksums>,
-    hurries: Arc<Hurries>,
+    hurries: Arc<CommitWaiters>,
     snapshots: Arc<Snapshots>,
     spares: Arc<Spares>,
     election: Arc<Election>,
@@ -117,7 +117,7 @@ impl PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-        if let Some(known) = skip_known(&first, self.target, &self.election, &self.endpoint) {
+        if let Some(known) = predicted_response(&first, self.target, &self.election, &self.endpoint) {
             return Ok(Box::pin(stream::iter([Ok(known)])));
         }
         let input = stream::iter([first]).chain(input);

@@ -10,7 +10,7 @@ use std::path::Path;
 pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Reads a whole table, bypassing the cache and verifying checksums. Stops early if `pause` returns false.
-pub fn read_through(db: &DB, cf: &ColumnFamily, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
+pub fn scrub_table(db: &DB, cf: &ColumnFamily, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_verify_checksums(true);

@@ -160,7 +160,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
         let zeroes = content[at.max(page * PAGE)..end].iter().rev().take_while(|byte| **byte == 0).count();
         zeroes >= ZEROES_MIN.min(end - at)
     });
-    let lost_page = lost_page || has_lost_its_end(content, at);
+    let lost_page = lost_page || is_last_page_lost(content, at);
     let short = at + HEADER + len > content.len();
     if !lost_page && (!short || at + HEADER + len > block_end) {
         return Err(format!("the checksum of the record at offset {record} does not match"));
@@ -186,7 +186,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
 
 /// Returns whether the last page is all zeroes, and no single bit flip explains the broken fragment at `at`.
 /// This catches a lost last page that is shorter than [`ZEROES_MIN`].
-fn has_lost_its_end(content: &[u8], at: usize) -> bool {
+fn is_last_page_lost(content: &[u8], at: usize) -> bool {
     let last_page = (content.len() - 1) / PAGE * PAGE;
     let block = at / BLOCK * BLOCK;
     if last_page <= at || last_page >= block + BLOCK || content[last_page..].iter().any(|byte| *byte != 0) {

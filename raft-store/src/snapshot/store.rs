@@ -14,7 +14,7 @@ use crate::snapshot::partial::is_incoming;
 use crate::snapshot::transfers::Transfers;
 use crate::state::read_only::read_meta;
 use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir};
-use crate::system::raft_thread::without_waiting;
+use crate::system::raft_thread::offload_disk_work;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ impl Drop for SnapshotDir {
             return;
         }
         let path = std::mem::take(&mut self.path);
-        without_waiting(move || {
+        offload_disk_work(move || {
             if let Err(error) = remove_dir_if_there(&path) {
                 tracing::warn!(%error, path = %path.display(), "an old snapshot can't be removed");
             }

@@ -15,9 +15,9 @@ const HELD_MAX: Duration = Duration::from_secs(600);
 /// that is larger. The receiver then needs another snapshot.
 pub const HELD_LOG_BYTES_MAX: u64 = 1 << 30;
 /// A transfer stops deferring snapshots after this long without progress.
-const HELD_IDLE: Duration = Duration::from_secs(60);
+const TRANSFER_IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long a finished transfer still defers snapshots, so that replication can resume before a purge.
-const HELD_AFTER: Duration = Duration::from_secs(5);
+const TRANSFER_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy)]
 struct Transfer {
@@ -37,7 +37,7 @@ impl Transfer {
     }
 
     fn holds(&self, now: Instant, appended_bytes: u64) -> bool {
-        let idle = if self.done { HELD_AFTER } else { HELD_IDLE };
+        let idle = if self.done { TRANSFER_GRACE } else { TRANSFER_IDLE_MAX };
         now.duration_since(self.last) < idle
             && now.duration_since(self.began) < HELD_MAX
             && appended_bytes < self.until_bytes
@@ -92,7 +92,7 @@ impl Transfers {
         let now = Instant::now();
         let mut transfers = self.all();
         // Drop only idle transfers. One that is over its limits would get fresh limits if it were dropped.
-        transfers.retain(|_, transfer| now.duration_since(transfer.last) < HELD_IDLE);
+        transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);
         transfers.values().any(|transfer| transfer.index >= purged && transfer.holds(now, appended_bytes))
@@ -156,7 +156,7 @@ mod tests {
         transfers.arrived(2);
         assert!(transfers.hold(), "for a moment");
         if let Some(transfer) = transfers.all().get_mut(&2) {
-            transfer.last -= HELD_AFTER;
+            transfer.last -= TRANSFER_GRACE;
         }
         assert!(!transfers.hold());
     }

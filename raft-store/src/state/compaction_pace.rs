@@ -19,7 +19,7 @@ const LEVEL_0_FILES_MAX: u64 = 7;
 /// The pending compaction bytes above which throttling stops. RocksDB slows writes at 64 GiB.
 const PENDING_BYTES_MAX: u64 = 1 << 30;
 /// How long a check of the compaction backlog is valid. Writes trigger checks, so a stall ends throttling.
-const POLL_VALID: Duration = Duration::from_secs(3);
+const BACKLOG_CHECK_TTL: Duration = Duration::from_secs(3);
 
 thread_local! {
     static WORKS_SINCE: Cell<Instant> = Cell::new(Instant::now());
@@ -55,7 +55,7 @@ impl CompactionPace {
                 |&(name, max)| matches!(db.property_int_value_cf(table, name), Ok(Some(now)) if now <= max),
             )
         });
-        *self.0.lock() = keeps_up.then(|| Instant::now() + POLL_VALID);
+        *self.0.lock() = keeps_up.then(|| Instant::now() + BACKLOG_CHECK_TTL);
     }
 
     fn may_pause(&self, now: Instant) -> bool {
@@ -89,6 +89,6 @@ mod tests {
         db.compact_range_cf(table, None::<&[u8]>, None::<&[u8]>);
         assert_eq!(db.get_cf(table, "k").unwrap().unwrap(), b"8");
         assert!(pauses());
-        assert!(!pace.may_pause(Instant::now() + POLL_VALID));
+        assert!(!pace.may_pause(Instant::now() + BACKLOG_CHECK_TTL));
     }
 }

@@ -9,9 +9,9 @@ use crate::state::compaction_pace::CompactionPace;
 use crate::state::memory::StateMemory;
 use crate::state::scan_lower_bounds::LowerBounds;
 use crate::state::write_buffer::{Layer, Layers};
-use crate::system::files::{io_error, make_dir_whole, remove_dir_if_there};
+use crate::system::files::{io_error, make_dir_atomically, remove_dir_if_there};
 use crate::system::io_timing::IoTimer;
-use crate::system::raft_thread::{may_wait_for_disk, without_waiting};
+use crate::system::raft_thread::{may_wait_for_disk, offload_disk_work};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{StateError, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -65,7 +65,7 @@ impl Drop for Replaced {
     fn drop(&mut self) {
         if self.is_replaced.load(Ordering::Acquire) {
             let dir = std::mem::take(&mut self.dir);
-            without_waiting(move || {
+            offload_disk_work(move || {
                 // If this fails, the next start removes the directory.
                 if let Err(error) = remove_dir_if_there(&dir) {
                     tracing::warn!(%error, dir = %dir.display(), "the replaced state can't be removed yet");
@@ -116,7 +116,7 @@ impl OpenDb {
         if !dir.try_exists()? {
             // Create the database atomically, since RocksDB takes several steps and the power may fail. The
             // tables are left to the second open: adding one is atomic, and they make an open slow.
-            make_dir_whole(&dir, |aside| open_db(aside, &[], memory, &pace).map(drop))?;
+            make_dir_atomically(&dir, |aside| open_db(aside, &[], memory, &pace).map(drop))?;
         }
         let db = open_db(&dir, &Table::ALL, memory, &pace)?;
         let (layers, bounds) = (RwLock::default(), LowerBounds::default());

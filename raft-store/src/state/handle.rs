@@ -7,10 +7,10 @@ use super::activity::Activity;
 use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, OpenDb, cf, read_error};
 use super::directory::{POINTER, tidy};
 use super::read_only::read_meta;
-use super::write_buffer::lay_over;
+use super::write_buffer::merge_over;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
-use crate::rocksdb::health::{background_errors, check_tables, read_through, with_damaged_table};
+use crate::rocksdb::health::{background_errors, check_tables, scrub_table, with_damaged_table};
 use crate::state::format_file;
 use crate::state::memory::StateMemory;
 use crate::system::files::{
@@ -232,7 +232,7 @@ impl StateHandle {
             }
         };
         let bound = Some(bound).filter(|bound| current.bounds.still_holds(bound));
-        let rows = lay_over(above, limit, |limit| {
+        let rows = merge_over(above, limit, |limit| {
             let from = bound.as_ref().map_or(start, |bound| bound.bound().max(start));
             let mut options = ReadOptions::default();
             options.fill_cache(limit <= CACHED_SCAN_ROWS_MAX);
@@ -275,12 +275,12 @@ impl StateHandle {
         background_errors(&self.current().db)
     }
 
-    /// Reads the whole state from disk to verify every checksum. See `read_through`.
+    /// Reads the whole state from disk to verify every checksum. See `scrub_table`.
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         for table in Table::ALL {
             let current = self.current();
             let cf = cf(&current.db, table).map_err(io_error)?;
-            read_through(&current.db, cf, &mut pause)?;
+            scrub_table(&current.db, cf, &mut pause)?;
         }
         let current = self.current();
         check_tables(&current.db, &current.dir, &mut pause)
@@ -386,8 +386,8 @@ impl ReadState for StateHandle {
         may_wait_for_disk();
         let current = self.current();
         let layers = current.layers();
-        if end.is_some_and(|end| start < end) && layers.have_all(table, start, end) {
-            return lay_over(layers.range(table, start, end, limit), limit, |_| Ok(Vec::new()));
+        if end.is_some_and(|end| start < end) && layers.covers_range(table, start, end) {
+            return merge_over(layers.range(table, start, end, limit), limit, |_| Ok(Vec::new()));
         }
         drop(layers);
         Ok(self.scan_at(table, start, end, limit)?.0)

@@ -4,7 +4,7 @@ use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf};
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{SnapshotMeta, StoredMembership};
 use crate::rocksdb::database::Database;
-use crate::rocksdb::health::{check_tables, read_through, with_damaged_table};
+use crate::rocksdb::health::{check_tables, scrub_table, with_damaged_table};
 use crate::rocksdb::open_files;
 use crate::rocksdb::options::tables_of;
 use crate::rocksdb::sst_check::with_damaged_tables;
@@ -52,7 +52,7 @@ pub fn scrub_dir(dir: &Path, mut pause: impl FnMut() -> bool) -> io::Result<()> 
     let db = open_read_only(dir)?;
     for table in tables_of(dir)? {
         let cf = db.cf_handle(&table).ok_or_else(|| io_error(format!("table {table} is missing")))?;
-        read_through(&db, cf, &mut pause)?;
+        scrub_table(&db, cf, &mut pause)?;
     }
     check_tables(&db, dir, &mut pause)
 }

@@ -256,7 +256,7 @@ impl Layers {
     }
 
     /// Returns true if the layers hold all rows of `start..end`, so that the database need not be read.
-    pub fn have_all(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> bool {
+    pub fn covers_range(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> bool {
         let drone = || start.get(..size_of::<i32>()).and_then(row_keys::split_drone);
         self.lowest().is_new(table, start)
             && drone().zip(end).is_some_and(|(drone, end)| *end <= *row_keys::after_drone(drone))
@@ -305,7 +305,7 @@ impl Layers {
 }
 
 /// Merges the writes `above` (from [`Layers::range`]) over the rows that `below` reads, up to `limit` rows.
-pub fn lay_over<E>(
+pub fn merge_over<E>(
     above: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     limit: usize,
     below: impl FnOnce(usize) -> Result<Vec<Row>, E>,
@@ -393,7 +393,7 @@ mod tests {
                     .collect()
             };
             let above = layers.range(table, &[start], end.as_deref(), limit);
-            let rows = lay_over::<()>(above, limit, |limit| Ok(first(&database, limit))).unwrap();
+            let rows = merge_over::<()>(above, limit, |limit| Ok(first(&database, limit))).unwrap();
             prop_assert_eq!(rows, first(&whole, limit));
             for key in 0..12u8 {
                 let read = layers.get(table, &[key]).unwrap_or_else(|| database.get(&vec![key]).cloned());

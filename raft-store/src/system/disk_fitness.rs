@@ -12,7 +12,7 @@ const STUCK_TIMEOUTS: u64 = 4;
 const STUCK_MS_MIN: u64 = 1_000;
 /// A stuck disk is fit again after this multiple of the stuck-write timeout without another such write. It
 /// exceeds one, so that a disk whose every sync is too slow does not appear fit between two syncs.
-const WELL_AGAIN_LIMITS: u64 = 2;
+const RECOVERY_THRESHOLDS: u64 = 2;
 
 /// The disk problem for which a replica must not lead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +86,7 @@ impl Judge {
                 self.stuck = Some((what, ms, sample.now_ms))
             }
             (_, Some((_, _, last_ms)))
-                if sample.now_ms.saturating_sub(last_ms) >= self.stuck_after_ms * WELL_AGAIN_LIMITS =>
+                if sample.now_ms.saturating_sub(last_ms) >= self.stuck_after_ms * RECOVERY_THRESHOLDS =>
             {
                 self.stuck = None;
             }

@@ -13,7 +13,7 @@ pub const ROOM_PERCENT: u64 = 125;
 /// The prefix of the error message for a failed flush or compaction.
 pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";
 /// The files and bytes that [`check_writable`] writes as a test. RocksDB's flush needs a file for each table.
-const TRIAL_FILES: usize = 64;
+const TEST_WRITE_FILES: usize = 64;
 const TRIAL_BYTES: usize = 1 << 20;
 
 /// Returns the bytes that unprivileged processes can still write to the file system of `path`.
@@ -55,7 +55,7 @@ pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     // An unlinked file keeps its inode while it is open, and leaves nothing behind after a crash.
     let path = dir.join("trial");
     let create = |_| File::create(&path).and_then(|file| fs::remove_file(&path).map(|()| file));
-    let files = (0..TRIAL_FILES).map(create).collect::<io::Result<Vec<_>>>();
+    let files = (0..TEST_WRITE_FILES).map(create).collect::<io::Result<Vec<_>>>();
     let mut files = files.map_err(|error| match error.kind() {
         io::ErrorKind::StorageFull => format!("files cannot be created, so inodes may have run out: {error}"),
         _ => format!("files cannot be created: {error}"),

@@ -43,7 +43,7 @@ pub fn write_durably(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Atomically creates the flat directory `dir`: `make` fills a temporary one, which is synced and renamed.
 /// Removes the leftovers of an earlier attempt first.
-pub fn make_dir_whole(dir: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+pub fn make_dir_atomically(dir: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     let aside = dir.with_extension("new");
     remove_dir_if_there(&aside)?;
     make(&aside)?;

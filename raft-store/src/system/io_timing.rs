@@ -29,19 +29,19 @@ impl Default for IoTimer {
 }
 
 /// A guard that times one write until it is dropped.
-pub struct UnderWay<'a> {
+pub struct TimedWrite<'a> {
     timer: &'a IoTimer,
     began: Instant,
 }
 
 impl IoTimer {
-    pub fn begin(&self) -> UnderWay<'_> {
+    pub fn begin(&self) -> TimedWrite<'_> {
         self.since_boot_ms.store(boot_ms().max(1), Ordering::Release);
-        UnderWay { timer: self, began: Instant::now() }
+        TimedWrite { timer: self, began: Instant::now() }
     }
 
     /// Returns the duration so far of the write in flight, if there is one.
-    pub fn under_way_ms(&self) -> Option<u64> {
+    pub fn in_flight_ms(&self) -> Option<u64> {
         let since = self.since_boot_ms.load(Ordering::Acquire);
         (since != 0).then(|| boot_ms().saturating_sub(since))
     }
@@ -52,7 +52,7 @@ impl IoTimer {
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for TimedWrite<'_> {
     fn drop(&mut self) {
         self.timer.since_boot_ms.store(0, Ordering::Release);
         self.timer.times.observe(self.began.elapsed().as_secs_f64());
@@ -66,12 +66,12 @@ mod tests {
     #[test]
     fn work_is_seen_while_it_is_under_way_and_counted_after() {
         let timer = IoTimer::default();
-        assert_eq!((timer.times().count(), timer.under_way_ms()), (0, None));
+        assert_eq!((timer.times().count(), timer.in_flight_ms()), (0, None));
         {
             let _under_way = timer.begin();
-            assert!(timer.under_way_ms().is_some());
+            assert!(timer.in_flight_ms().is_some());
             assert_eq!(timer.times().count(), 0);
         }
-        assert_eq!((timer.times().count(), timer.under_way_ms()), (1, None));
+        assert_eq!((timer.times().count(), timer.in_flight_ms()), (1, None));
     }
 }

@@ -43,7 +43,7 @@ pub fn disk_waits() -> BTreeSet<String> {
 }
 
 /// Runs blocking disk work that has no result: inline, or on a separate thread if this is a raft thread.
-pub(crate) fn without_waiting(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn offload_disk_work(work: impl FnOnce() + Send + 'static) {
     if !IS_RAFT.get() {
         return work();
     }

@@ -73,7 +73,7 @@ async fn run(replica: Arc<Replica>) {
     loop {
         let log = replica.storage.log.timer();
         let state = replica.storage.state.timer();
-        let waits = Waits { log_ms: log.under_way_ms(), state_ms: state.under_way_ms() };
+        let waits = Waits { log_ms: log.in_flight_ms(), state_ms: state.in_flight_ms() };
         let free = replica.disk.free_bytes();
         replica.disk.set(judge.judge(DiskSample { now_ms: boot_ms(), free, waits }));
         tokio::select! {

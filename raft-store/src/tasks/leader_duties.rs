@@ -43,7 +43,7 @@ pub async fn run(replica: Arc<Replica>) {
     loop {
         replica.raft.runtime_config().elect(may_stand(&replica, began_boot_ms));
         bound_log(&replica, &mut snapshot).await;
-        let mut result = drop_earlier_levels(&replica, &mut asked_boot_ms).await;
+        let mut result = purge_old_level_log(&replica, &mut asked_boot_ms).await;
         if result.is_ok() {
             result = poll(&replica, &mut last_applied).await;
         }
@@ -116,7 +116,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         propose(replica, Command::Tick, None).await;
     }
     let quiet = boot_ms().saturating_sub(last_applied.1) >= COMPARE_AFTER_MS;
-    let awaited = replica.checksums.is_awaited_beyond(applied - applied % CHECKSUM_EVERY);
+    let awaited = replica.checksums.awaits_checksum_after(applied - applied % CHECKSUM_EVERY);
     if !applied.is_multiple_of(CHECKSUM_EVERY) && (quiet || awaited) {
         for _ in applied..applied.next_multiple_of(CHECKSUM_EVERY) {
             if !propose(replica, Command::Tick, None).await {
@@ -126,7 +126,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     }
     // Fix the time once, so that work that becomes due meanwhile is batched at the next poll.
     let now_ms = now_ms(replica, term);
-    for due in [View::due_sweep, due_ends] {
+    for due in [View::due_sweep, due_time_limits] {
         for _ in 0..IN_A_ROW_MAX {
             let Some(command) = due(&view, now_ms)? else { break };
             if replica.life.cancel.is_cancelled() || !propose(replica, command, None).await {
@@ -160,7 +160,7 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
 
 /// Snapshots and purges the log up to the last raise of the format level, so that new members never apply
 /// entries of an earlier level.
-async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>) -> Result<(), StateError> {
+async fn purge_old_level_log(replica: &Replica, asked_boot_ms: &mut Option<u64>) -> Result<(), StateError> {
     let since = View(replica.storage.state.clone()).format_since()?;
     let purged = replica.raft.metrics().borrow_watched().purged.map_or(0, |at| at.index);
     if purged >= since {
@@ -178,7 +178,7 @@ async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>)
 
 /// Returns the command that enforces time limits and drain deadlines, if any is due. The affected backends
 /// are chosen when the entry is applied.
-pub fn due_ends<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Option<Command>, StateError> {
+pub fn due_time_limits<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Option<Command>, StateError> {
     Ok(view.has_time_limits_due(now_ms)?.then_some(Command::EnforceTimeLimits))
 }
 

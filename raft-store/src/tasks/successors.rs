@@ -21,7 +21,7 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 /// An idle leader ticks every second, so a longer pause between entries may mean that it has no quorum.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// A member tells a restored copy of its cluster to stop only if its own cluster has served for this long.
-const TELL_AFTER: Duration = Duration::from_secs(4);
+const ORDER_YIELD_AFTER: Duration = Duration::from_secs(4);
 /// A follower reports a restored copy only once the leader has had this long to record the last outage.
 const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
 
@@ -75,7 +75,7 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
     // Stop a restored copy only while serving, or a lone member could stop the only live cluster.
-    others.set_outlasted(if served >= TELL_AFTER { record.outlasted() } else { &[] });
+    others.set_outlasted(if served >= ORDER_YIELD_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
     let order = others.take_order_to_yield().filter(|_| may_yield);
@@ -114,7 +114,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
     if !replica.leads(&metrics) || !replica.disk.may_lead() {
         return Ok(());
     }
-    if replica.awaits_raise().is_some() {
+    if replica.old_level_error().is_some() {
         // Skip this term: older releases wrote nothing when idle, so a gap in their log proves no outage.
         *examined_term = Some(term);
         return Ok(());

@@ -3,7 +3,7 @@
 //! openraft sends an empty append whenever the commit index moves and no entry is pending, which doubles the
 //! messages for a lone entry. Such an append is held for [`EMPTY_APPEND_DELAY`], and dropped if an entry
 //! follows in that time. The response to that entry supersedes its response. If a caller on the follower
-//! waits for the commit index, the append is sent at once ([`Hurries`]).
+//! waits for the commit index, the append is sent at once ([`CommitWaiters`]).
 //!
 //! Entries, openraft's searches for a matching log, and a connection's first message are never delayed.
 
@@ -22,9 +22,9 @@ type Request = AppendEntriesRequest<TypeConfig>;
 
 /// For each peer, the signal that a caller there waits for the commit index.
 #[derive(Default)]
-pub struct Hurries(Mutex<BTreeMap<u64, Arc<Notify>>>);
+pub struct CommitWaiters(Mutex<BTreeMap<u64, Arc<Notify>>>);
 
-impl Hurries {
+impl CommitWaiters {
     /// Returns the signal that flushes the delayed append to member `id`. Call it only for actual members,
     /// because entries are never removed.
     pub fn of(&self, id: u64) -> Arc<Notify> {

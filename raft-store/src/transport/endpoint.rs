@@ -4,7 +4,7 @@ use super::certificates;
 use super::confirmations::Confirmations;
 use super::contacts::{Contacts, Dial, Problem};
 use super::directory::Directory;
-use super::hello::{KnownSender, judge, lacks_level};
+use super::hello::{KnownSender, judge, level_error};
 use super::other_clusters::OtherClusters;
 use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
@@ -114,7 +114,7 @@ impl Endpoint {
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
         if !self.membership.has_joined(self.me.id) {
-            // A new member does not know its leader yet, so defer the check to `until_refuted`.
+            // A new member does not know its leader yet, so defer the check to `until_cert_rejected`.
             return Ok(());
         }
         let here = self.membership.member(id).map(|member| member.peer_addr);
@@ -128,7 +128,7 @@ impl Endpoint {
 
     /// Does the deferred certificate check once this member knows the membership, and resolves only if it
     /// fails. The addresses in `greeting` are trusted only after the check passes.
-    pub async fn until_refuted<T>(
+    pub async fn until_cert_rejected<T>(
         &self,
         hello: &Hello,
         greeting: &Greeting<T>,
@@ -184,7 +184,7 @@ impl Endpoint {
         }
         let level = self.membership.format_level().max(FORMAT_LEVEL_MIN);
         if versions.format_level_max < level || Versions::own().common_protocol(versions).is_none() {
-            let why = lacks_level(addr, versions, level);
+            let why = level_error(addr, versions, level);
             self.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
             return Err(why);
         }
@@ -247,7 +247,7 @@ impl Endpoint {
     }
 
     /// Resolves when a process on disk `identity` is seen that started later than `than`.
-    pub async fn until_newer(&self, identity: DiskIdentity, than: Start) {
+    pub async fn until_restarted(&self, identity: DiskIdentity, than: Start) {
         let mut seen = self.seen.subscribe();
         if seen.wait_for(|seen| seen.get(&identity).is_some_and(|now| *now != than)).await.is_err() {
             // Unreachable, because `self` owns the sender.
@@ -271,7 +271,7 @@ impl Endpoint {
 
     /// Updates the cached effective membership, and whether this member leads.
     pub fn keep_current(&self, in_force: &StoredMembership, leads: bool) {
-        self.membership.set_in_force(in_force);
+        self.membership.set_effective(in_force);
         if self.membership.has_joined(self.me.id) {
             self.knows_members.send_if_modified(|knows| !std::mem::replace(knows, true));
         }

@@ -49,7 +49,7 @@ pub fn judge(
     // Require at least the minimum format level, since a leader raises an old cluster to it without asking.
     let needed = format_level.max(FORMAT_LEVEL_MIN);
     if versions.format_level_max < needed {
-        return Err(Refusal::Other(lacks_level("the member that connects", versions, needed)));
+        return Err(Refusal::Other(level_error("the member that connects", versions, needed)));
     }
     match sender.seen.filter(|newest| !hello.starts.include(*newest)) {
         Some(newest) => Err(Refusal::SetBack(newest.number)),
@@ -58,7 +58,7 @@ pub fn judge(
 }
 
 /// Returns the error message for a program that does not support `format_level`.
-pub fn lacks_level(who: &str, versions: &Versions, format_level: u32) -> String {
+pub fn level_error(who: &str, versions: &Versions, format_level: u32) -> String {
     let remedy = if versions.format_level_max < format_level {
         "start a newer version there"
     } else {

@@ -17,7 +17,7 @@ use openraft::RaftTypeConfig;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
 /// Returns the full or partial response of `target` if it is predictable, so the request need not be sent.
-pub fn skip_known<C>(
+pub fn predicted_response<C>(
     request: &AppendEntriesRequest<C>,
     target: u64,
     election: &Election,
@@ -77,7 +77,7 @@ mod tests {
             request.vote.leader_id.term = term;
             request.prev_log_id = Some(WireLogId { term: 1, index: prev }.into());
             request.entries.iter_mut().for_each(|entry| entry.log_id.leader_id.term = 1);
-            match skip_known(&request, 2, &self.0, &self.1) {
+            match predicted_response(&request, 2, &self.0, &self.1) {
                 Some(Ok(Some(id))) => Has(id.index),
                 Some(Err(AppendError::Conflict { hint: Some(hint), .. })) => EndsAt(hint.log_ids[0].index),
                 _ => Nothing,

@@ -29,7 +29,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep_until, timeout};
 
 /// How long a logged refusal is suppressed, since a refused process retries many times a second.
-const LOG_AGAIN: Duration = Duration::from_secs(60);
+const LOG_COOLDOWN: Duration = Duration::from_secs(60);
 /// The timeout for dialling the IPs at which a member was last seen. It is below [`HELLO_TIMEOUT`], so that a
 /// silent one cannot hide the result of dialling the member's recorded address.
 const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
@@ -208,7 +208,7 @@ impl Openings {
 
     fn log(&self, from: IpAddr, why: String) {
         let mut logged = self.logged.lock();
-        logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
+        logged.retain(|_, at| at.elapsed() < LOG_COOLDOWN);
         if logged.len() < REASONS_MAX && !logged.contains_key(&(from, why.clone())) {
             tracing::warn!(%from, why, "refused the connection of a controller");
             logged.insert((from, why), Instant::now());

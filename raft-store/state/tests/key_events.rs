@@ -292,7 +292,7 @@ fn renewals_are_told_only_if_asked_for() {
     let renew = |asked: bool| {
         let mut txn = Txn::new(&replica.state);
         if asked {
-            txn.tell_renewals();
+            txn.emit_renewals();
         }
         let applied = apply(&mut txn, Position { term: 1, index: 3 }, stamp(5), &renewal).unwrap();
         (applied.wakeups, txn.into_writes())

@@ -136,7 +136,7 @@ impl RecordedLog {
             // Single entries read the head from the state, as after a restart. Batches pass it on, as a replica does.
             let mut txn = if batch_max == 1 { Txn::new(&state) } else { Txn::after(&state, head) };
             if batch[0].tells_renewals {
-                txn.tell_renewals();
+                txn.emit_renewals();
             }
             for entry in batch {
                 let applied = entry.apply(&mut txn).map_err(|error| format!("\n  it failed: {error}"));

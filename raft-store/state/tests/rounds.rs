@@ -403,7 +403,7 @@ fn a_watch_is_told_of_each_renewed_key_once() {
     let asked = [renewed.clone(), vec![RenewKey { token: None, ..held[1].clone() }]].concat();
     let proposal = plain(Command::Batch(leader.commands(&asked)));
     let mut txn = Txn::new(&leader.replica.state);
-    txn.tell_renewals();
+    txn.emit_renewals();
     let at = Position { term: 1, index: leader.replica.index + 1 };
     let wakeups = apply(&mut txn, at, stamp(leader.now_ms), &proposal).unwrap().wakeups;
     let writes = txn.into_writes();

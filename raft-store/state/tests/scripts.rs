@@ -603,7 +603,7 @@ impl World {
     fn due_keys(&self) -> Result<String> {
         let view = self.replica.view();
         let mut due = Vec::new();
-        for template in view.awaited_templates(StartQueue::Kept)? {
+        for template in view.queued_templates(StartQueue::Kept)? {
             let version = view.template(&template)?.ok_or("no such template")?.version;
             let keys = view.due_keys(StartQueue::Kept, &template, version, self.clock_ms, 100)?;
             due.extend(keys.iter().map(|key| format!("{} from {template}", key.name)));

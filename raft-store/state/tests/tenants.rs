@@ -68,7 +68,7 @@ fn a_kept_key_that_its_template_leaves_out_waits_for_a_version_that_serves_it() 
         }
         // Drones reserve no room for it.
         let view = fleet.replica.view();
-        assert_eq!(view.awaited_keys("t", 10).unwrap(), 0);
+        assert_eq!(view.count_queued_keys("t", 10).unwrap(), 0);
         assert!(view.due_keys(StartQueue::Kept, "t", u64::MAX, u64::MAX, 10).unwrap().is_empty());
         fleet.apply(put("t", limited_to(&["b"])));
     }

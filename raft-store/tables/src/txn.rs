@@ -83,7 +83,7 @@ impl<'a> Txn<'a> {
 
     /// Makes every renewal emit a `Wakeup::Renewed`. Renewals are frequent, so this is enabled only while
     /// someone watches them. It does not affect the writes.
-    pub fn tell_renewals(&mut self) {
+    pub fn emit_renewals(&mut self) {
         self.tells_renewals = true;
     }
 

@@ -1,6 +1,6 @@
 //! `holdfast init`: creates the CAs, forms a one-member cluster, then admits this machine like any other.
 
-use crate::commands::cluster::when_done;
+use crate::commands::cluster::retry_until_done;
 use crate::common::certificates::acme_request;
 use crate::common::{CliError, Out, every};
 use crate::machine;
@@ -294,7 +294,7 @@ async fn set_up(
             // A backup needs a store that the cluster owns, and there may never be a drone that claims it.
             // The store is new, so there is nothing to lose.
             let accept_loss = true;
-            when_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
+            retry_until_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }
         let acme = match acme {
             Some(acme) => admin.enable_acme(acme).await?,

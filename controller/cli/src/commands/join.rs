@@ -338,7 +338,7 @@ async fn set_up(
             options,
         )?;
         let change = SetMember { id: None, peer_addr: machine.peer_addr() };
-        let added = cluster::when_free(&admin, || admin.set_member(&change)).await?;
+        let added = cluster::retry_if_changing(&admin, || admin.set_member(&change)).await?;
         cluster::wait_for_vote(&admin, &change, added.id, Instant::now() + VOTE_DEADLINE).await?;
     }
     install::start(layout, machine, &machine.client(layout, options)?, out).await

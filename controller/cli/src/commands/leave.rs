@@ -1,4 +1,4 @@
-use crate::commands::cluster::when_free;
+use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
 use crate::common::{CliError, Out, progress};
 use crate::machine;
@@ -43,7 +43,7 @@ pub(crate) struct LeaveArgs {
 
 pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
-    let _lock = layout.lock_soon().await?;
+    let _lock = layout.lock_with_retry().await?;
     let machine = Machine::read_existing(&layout)?;
     let name = &machine.name;
     let mut lines = Vec::new();
@@ -130,7 +130,7 @@ async fn leave_cluster(
     if machine.has(MachineRole::Drone) {
         progress::until("draining", drain(&client, machine, args.deadline_ms)).await?;
     }
-    match when_free(&client, || client.leave()).await {
+    match retry_if_changing(&client, || client.leave()).await {
         Err(error) if !is_removed(&error) => {
             let drained = format!(
                 "; its drone stays drained until `holdfast drones undrain {}`",

@@ -1,7 +1,7 @@
 //! `holdfast lock`: keys held by scripts.
 
 use crate::commands::run;
-use crate::commands::run::signals::{catch_forwarded, die_of};
+use crate::commands::run::signals::{catch_forwarded, reraise_signal};
 use crate::commands::run::wait::KeyWaitArgs;
 use crate::common::format::{clean, duration, key};
 use crate::common::{CliError, Out};
@@ -99,7 +99,7 @@ async fn acquire(
         Ok(lease) => lease,
         Err(signal) => {
             client.finish_withdrawals().await;
-            return Ok(die_of(signal));
+            return Ok(reraise_signal(signal));
         }
     };
     if let Err(error) = out.result(&lease, &lease.token.to_string()) {

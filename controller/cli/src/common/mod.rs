@@ -22,5 +22,5 @@ pub(crate) use clock::{Clock, cluster_now};
 pub(crate) use confirm::{ask_number, ask_value, confirm, if_readable};
 pub(crate) use error::{CliError, MACHINE_CONFIG};
 pub(crate) use output::{Cell, Out, fields, table};
-pub(crate) use programs::beside_this;
+pub(crate) use programs::sibling_program;
 pub(crate) use retry::every;

@@ -2,7 +2,7 @@ use crate::common::error::CliError;
 use std::path::PathBuf;
 
 /// Returns the path of another Holdfast program, which must be installed beside this one.
-pub(crate) fn beside_this(program: &str) -> Result<PathBuf, CliError> {
+pub(crate) fn sibling_program(program: &str) -> Result<PathBuf, CliError> {
     let this = std::env::current_exe().map_err(|error| CliError::io("finding this program", error))?;
     let path = this.with_file_name(program);
     if path.is_file() {

@@ -49,7 +49,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
     if args.file == Path::new("-") || args.file.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         return Err(CliError::Usage(format!("{file} is not a regular file")));
     }
-    let _lock = layout.lock_soon().await?;
+    let _lock = layout.lock_with_retry().await?;
     let failed = |error| CliError::io(format!("writing {file}"), error);
     let dir = args.file.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let partial = tempfile::NamedTempFile::with_prefix_in(".holdfast-", dir).map_err(failed)?;

@@ -9,7 +9,7 @@ use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::can_hold;
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
-use crate::common::{CliError, Out, beside_this};
+use crate::common::{CliError, Out, sibling_program};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
@@ -115,7 +115,7 @@ pub(crate) async fn local_problems(
 ) -> Vec<String> {
     let mut problems = Vec::new();
     for service in Service::of(machine) {
-        problems.extend(beside_this(service.program()).err().map(|error| error.to_string()));
+        problems.extend(sibling_program(service.program()).err().map(|error| error.to_string()));
         if has_systemd(layout) && !services::is_installed(service).await {
             problems
                 .push(format!("systemd has no unit {}; install the package, or the units", service.unit()));
@@ -163,7 +163,7 @@ pub(crate) struct Guarantee {
 
 /// Runs `holdfast-drone check`, which reports what a drone can guarantee as this user on this machine.
 pub(crate) async fn drone_guarantees() -> Result<Vec<Guarantee>, String> {
-    let program = beside_this("holdfast-drone").map_err(|error| error.to_string())?;
+    let program = sibling_program("holdfast-drone").map_err(|error| error.to_string())?;
     let output = tokio::process::Command::new(program).arg("check").output().await;
     let read = output.ok().and_then(|output| serde_json::from_slice(&output.stdout).ok());
     read.ok_or_else(|| "holdfast-drone is a different version".to_owned())

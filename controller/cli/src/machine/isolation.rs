@@ -43,7 +43,7 @@ pub(crate) async fn problem() -> Option<String> {
 
 /// Refuses an upgrade while the drone relies on the defaults of 0.7 for isolation or the backends' user.
 pub(crate) async fn require_choices(layout: &Layout) -> Result<(), CliError> {
-    let _lock = layout.lock_soon().await?;
+    let _lock = layout.lock_with_retry().await?;
     let Some(text) = layout.read(DRONE_ENV)? else { return Ok(()) };
     let isolation = Applied::read(layout)?.and_then(|applied| applied.isolation);
     layout.update(DRONE_ENV, &with_choices(text, isolation.is_some_and(|isolation| !isolation.is_on))?)

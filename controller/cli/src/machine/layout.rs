@@ -131,7 +131,7 @@ impl Layout {
     }
 
     /// Like [`Self::lock`], but retries long enough for an update by `holdfast machines renew` to finish.
-    pub(crate) async fn lock_soon(&self) -> Result<File, CliError> {
+    pub(crate) async fn lock_with_retry(&self) -> Result<File, CliError> {
         let is_held = |error: &CliError| matches!(error, CliError::Failed(_));
         (|| async { self.lock() }).retry(every(LOCK_PAUSE, LOCK_TIMEOUT)).when(is_held).await
     }

@@ -30,7 +30,7 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
     let listed = layout.read(CONTROLLERS)?.map(urls_in).unwrap_or_default();
     let recorded = layout.read(MEMBERS)?.map(urls_in);
     // Machines set up by version 0.5 or earlier have no `MEMBERS` file, and their list has only members.
-    let written = MemberUpdate { written: &[], members }.of_list(recorded.as_ref().unwrap_or(&listed));
+    let written = MemberUpdate { written: &[], members }.apply_to_list(recorded.as_ref().unwrap_or(&listed));
     let update = MemberUpdate { written: &written, members };
 
     let mut writes = Vec::new();
@@ -39,14 +39,14 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
     }
     for name in WITH_CONTROLLERS {
         let text = layout.read(name)?.unwrap_or_default();
-        let updated = update.of_settings(&text);
+        let updated = update.apply_to_settings(&text);
         if updated != text {
             writes.push((name, updated));
         }
     }
     // Write this list last. The machine reports to its URLs, and `leave` takes a report to a new controller
     // as proof that the other settings are updated too.
-    let updated = update.of_list(&listed);
+    let updated = update.apply_to_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));
     }

@@ -32,7 +32,7 @@ pub(super) fn purposes(machine: &Machine) -> impl Iterator<Item = Purpose> {
 }
 
 /// Returns true if the operator has replaced the proxy's certificate with one from another CA.
-pub(super) fn is_operators(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
+pub(super) fn is_operator_issued(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
     let name = certificate(purpose);
     let is_usable = || holdfast_tls::expiry(&layout.path(name)).is_some();
     Ok(purpose == Purpose::Proxy && !layout.read(name)?.unwrap_or_default().contains(OWN_MARK) && is_usable())
@@ -61,14 +61,14 @@ fn fault(
 /// Whether the certificate for this purpose matches the current CAs and domains, or is the operator's own.
 pub(super) fn is_current(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result<bool, CliError> {
     let chain = layout.read(certificate(purpose))?.unwrap_or_default();
-    Ok(is_operators(layout, purpose)? || fault(layout, machine, purpose, &chain)?.is_none())
+    Ok(is_operator_issued(layout, purpose)? || fault(layout, machine, purpose, &chain)?.is_none())
 }
 
 fn needs_renewal(layout: &Layout, machine: &Machine, purpose: Purpose) -> Result<bool, CliError> {
     let path = layout.path(certificate(purpose));
     let written = path.metadata().and_then(|file| file.modified()).ok();
     let Some((written, expiry)) = written.zip(holdfast_tls::expiry(&path)) else { return Ok(true) };
-    Ok(!is_operators(layout, purpose)?
+    Ok(!is_operator_issued(layout, purpose)?
         && (is_due(written, expiry, SystemTime::now()) || !is_current(layout, machine, purpose)?))
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn obstacles(layout: &Layout, machine: &Machine) -> Result<Vec<String
 /// Returns true if the proxy has an expired certificate from the operator, which is never renewed.
 pub(crate) fn has_expired_operators_certificate(layout: &Layout) -> Result<bool, CliError> {
     let expiry = holdfast_tls::expiry(&layout.path(certificate(Purpose::Proxy)));
-    Ok(is_operators(layout, Purpose::Proxy)? && expiry.is_some_and(|expiry| expiry < SystemTime::now()))
+    Ok(is_operator_issued(layout, Purpose::Proxy)? && expiry.is_some_and(|expiry| expiry < SystemTime::now()))
 }
 
 async fn renew(

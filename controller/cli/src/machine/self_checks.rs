@@ -2,7 +2,7 @@
 
 use super::layout::{Layout, PROXY_CA, PROXY_ENV, certificate};
 use super::record::Machine;
-use super::renew::is_operators;
+use super::renew::is_operator_issued;
 use super::settings_files::variables;
 use crate::common::{CliError, http};
 use holdfast_api::machine::MachineRole;
@@ -83,7 +83,7 @@ async fn check_proxy(
             )));
         }
         let is_own =
-            layout.path(certificate(Purpose::Proxy)) == *file && !is_operators(layout, Purpose::Proxy)?;
+            layout.path(certificate(Purpose::Proxy)) == *file && !is_operator_issued(layout, Purpose::Proxy)?;
         let own_cas = layout.read(PROXY_CA)?.unwrap_or_default();
         let cas = if is_own { certificates_in(&own_cas) } else { Vec::new() };
         let mut refusal = None;

@@ -6,7 +6,7 @@ use super::layout::{
 };
 use super::record::Machine;
 use crate::common::format::{clean, shell_word};
-use crate::common::{CliError, beside_this};
+use crate::common::{CliError, sibling_program};
 use holdfast_api::machine::MachineRole;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
@@ -93,7 +93,7 @@ impl Service {
                     .unwrap_or_default();
                 return Ok(format!(
                     "exec {} machines renew --watch{dir}",
-                    word(&beside_this(self.program())?)
+                    word(&sibling_program(self.program())?)
                 ));
             }
         };
@@ -107,7 +107,7 @@ impl Service {
             format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig keep {capabilities}")
         });
         let settings = word(&layout.path(settings));
-        let program = word(&beside_this(self.program())?);
+        let program = word(&sibling_program(self.program())?);
         let program = as_user.unwrap_or_default() + &program;
         let run = if backs_up_files {
             let files = format!(r#"exec {program} files backup "$FILES_BACKUP" --with-controllers"#);

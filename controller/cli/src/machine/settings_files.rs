@@ -232,25 +232,25 @@ pub(crate) struct MemberUpdate<'a> {
 
 impl MemberUpdate<'_> {
     /// Returns `listed` with new members added and former ones removed. Keeps other URLs, like a balancer's.
-    pub(crate) fn of_list(&self, listed: &[String]) -> Vec<String> {
+    pub(crate) fn apply_to_list(&self, listed: &[String]) -> Vec<String> {
         let has = |urls: &[String], url: &str| urls.iter().any(|other| comparable(other) == comparable(url));
         let kept = listed.iter().filter(|url| has(self.members, url) || !has(self.written, url));
         kept.chain(self.members.iter().filter(|url| !has(listed, url))).cloned().collect()
     }
 
     /// Returns the text of a settings file with each marked list updated.
-    pub(crate) fn of_settings(&self, text: &str) -> String {
+    pub(crate) fn apply_to_settings(&self, text: &str) -> String {
         let mut is_marked = false;
         let updated = |line: &str| {
             let follows_mark = std::mem::replace(&mut is_marked, line.trim() == KEPT_CURRENT);
-            let updated = if follows_mark { self.of_line(line) } else { None };
+            let updated = if follows_mark { self.apply_to_line(line) } else { None };
             updated.unwrap_or_else(|| line.to_owned())
         };
         text.split_inclusive('\n').map(updated).collect()
     }
 
     /// Updates one list. Returns `None` if it is current, or was edited into more than a plain list of URLs.
-    fn of_line(&self, line: &str) -> Option<String> {
+    fn apply_to_line(&self, line: &str) -> Option<String> {
         let (name, value) = assignment(line)?;
         let listed: Vec<String> = match name {
             "controller" if value.starts_with('[') => serde_json::from_str(value).ok()?,
@@ -259,7 +259,7 @@ impl MemberUpdate<'_> {
             }
             _ => return None,
         };
-        let urls = self.of_list(&listed);
+        let urls = self.apply_to_list(&listed);
         if urls == listed || listed.iter().any(|url| url.contains([' ', '\t', '"', '\'', '\\', '$', '`'])) {
             return None;
         }
@@ -296,7 +296,7 @@ mod tests {
             ("controller = 'https://lb'", r#"controller = ["https://lb","https://new"]"#),
             (r#"controller = ["https://old","https://t@new"]"#, r#"controller = ["https://t@new"]"#),
         ] {
-            assert_eq!(update.of_settings(&marked(before)), marked(after));
+            assert_eq!(update.apply_to_settings(&marked(before)), marked(after));
         }
         for unchanged in [
             "controller = [\n  'https://old',\n]",
@@ -305,7 +305,7 @@ mod tests {
             "HOLDFAST_CONTROLLER=$URLS",
             "HOLDFAST_CONTROLLER=\"https://new, https://lb\"\r",
         ] {
-            assert_eq!(update.of_settings(&marked(unchanged)), marked(unchanged));
+            assert_eq!(update.apply_to_settings(&marked(unchanged)), marked(unchanged));
         }
     }
 
@@ -314,11 +314,11 @@ mod tests {
         let urls = ["https://10.0.0.2:7101".to_owned(), "https://[fd00::3]:7101".to_owned()];
         let update = MemberUpdate { written: &["old".to_owned()], members: &urls };
         let own = "HOLDFAST_CONTROLLER=https://balancer\r\nOTHER=1";
-        assert_eq!(update.of_settings(own), own);
+        assert_eq!(update.apply_to_settings(own), own);
         let stray = format!("{KEPT_CURRENT}\nHOLDFAST_TOKEN=a\n");
-        assert_eq!(update.of_settings(&stray), stray);
+        assert_eq!(update.apply_to_settings(&stray), stray);
         assert_eq!(
-            update.of_settings(&format!(
+            update.apply_to_settings(&format!(
                 "{KEPT_CURRENT}\nHOLDFAST_CONTROLLER=old\n{KEPT_CURRENT}\ncontroller = []\n{own}"
             ),),
             format!(

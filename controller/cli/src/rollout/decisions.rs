@@ -77,7 +77,7 @@ pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
 
 /// Returns true if a failure on a healthy key should roll the version back. Once many keys are `working`, a
 /// rollback risks more than it protects, since the earlier version may be unable to read their files.
-pub(crate) fn is_worth_going_back(working: usize) -> bool {
+pub(crate) fn should_roll_back(working: usize) -> bool {
     working <= WORKING_KEYS_MAX
 }
 

@@ -1,6 +1,6 @@
 //! Restarts many keys, one at a time, and rolls back a version that turns out to be broken.
 
-use super::decisions::{TemplateKey, is_broken, is_worth_going_back, key_id};
+use super::decisions::{TemplateKey, is_broken, key_id, should_roll_back};
 use super::{RETRY, Restarted, Restarter};
 use crate::common::format::{cause, count, first_few, named};
 use crate::common::{CliError, progress};
@@ -28,7 +28,7 @@ pub(crate) struct Rollout {
 
 /// When a restarted key is watched for failure, once one key works: during later restarts, or before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Watching {
+pub(crate) enum WatchMode {
     Meanwhile,
     /// Watch before the next restart, for keys with data that a version may corrupt before it fails.
     BeforeNext,
@@ -64,7 +64,7 @@ impl Setback {
         is_broken(failed.len(), working).then(|| Self {
             text,
             backend: None,
-            is_broken: is_worth_going_back(working),
+            is_broken: should_roll_back(working),
         })
     }
 }
@@ -78,7 +78,7 @@ impl Restarter<'_> {
         keys: Vec<TemplateKey>,
         mut working: usize,
         watch_ms: u64,
-        watching: Watching,
+        watching: WatchMode,
     ) -> Result<Rollout, CliError> {
         let mut rollout = Rollout::default();
         let bar = progress::keys("restarting", keys.len() as u64);
@@ -119,7 +119,7 @@ impl Restarter<'_> {
                 }
             }
             let is_second_try = key.running.is_none();
-            let waits = working == 0 || is_second_try || watching == Watching::BeforeNext;
+            let waits = working == 0 || is_second_try || watching == WatchMode::BeforeNext;
             match self.restart(&key, if waits { watch_ms } else { 0 }).await? {
                 Restarted::Works(new) => {
                     let pin = self.pin_of(&key.key).await?;
@@ -137,7 +137,7 @@ impl Restarter<'_> {
                     }
                 }
                 Restarted::Fails(ended) if !key.was_failing && (key.is_ready() || is_second_try) => {
-                    let setback = Setback { is_broken: is_worth_going_back(working), ..Setback::of(&ended) };
+                    let setback = Setback { is_broken: should_roll_back(working), ..Setback::of(&ended) };
                     return Ok(Rollout { stopped_by: Some(setback), ..rollout });
                 }
                 Restarted::Fails(ended) => {
@@ -180,7 +180,7 @@ impl Restarter<'_> {
             None => String::new(),
         };
         let outcome = if setback.is_broken {
-            self.go_back(version, previous, &setback.text).await
+            self.roll_back_version(version, previous, &setback.text).await
         } else {
             format!(
                 "No further key is restarted. The version works on other keys, so it stays current, and each new start gets it. \
@@ -191,7 +191,7 @@ impl Restarter<'_> {
     }
 
     /// Rolls back from the version `broken`, and restarts its backends. Returns a summary for the operator.
-    async fn go_back(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
+    async fn roll_back_version(&self, broken: u64, to: Option<u64>, failure: &str) -> String {
         let mut text = String::new();
         let mut request = RollbackRequest::default()
             .with_from(broken)
@@ -216,7 +216,7 @@ impl Restarter<'_> {
                     first_few(&Vec::from_iter(left.iter().map(|it| named(&it.key))))
                 );
             }
-            self.restart_all(keys, usize::MAX, 0, Watching::Meanwhile).await
+            self.restart_all(keys, usize::MAX, 0, WatchMode::Meanwhile).await
         };
         let result = match back.await {
             Ok(rollout) => rollout.summary(),

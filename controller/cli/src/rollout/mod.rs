@@ -180,14 +180,14 @@ impl<'a> Restarter<'a> {
         let mut state = "no controller responds".to_owned();
         tokio::select! {
             restarted = self.replace(key, watch_ms, starts, &mut state) => return restarted,
-            () = self.run_out(&key.key, Duration::from_millis(limit_ms)) => {}
+            () = self.sleep_until_timeout(&key.key, Duration::from_millis(limit_ms)) => {}
         }
         let waited = duration(limit_ms);
         Ok(Restarted::TimedOut(format!("{} is not ready after {waited}: {state}", named(&key.key))))
     }
 
     /// Sleeps for `limit`, extended by the time that the key spends waiting for its final save.
-    async fn run_out(&self, key: &KeyConfig, limit: Duration) {
+    async fn sleep_until_timeout(&self, key: &KeyConfig, limit: Duration) {
         let began = Instant::now();
         let mut held_back = Duration::ZERO;
         while began.elapsed() < limit.saturating_add(held_back.min(SAVE_WAIT)) {

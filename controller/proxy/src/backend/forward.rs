@@ -7,7 +7,7 @@
 use crate::backend::{Backend, Connection};
 use crate::closing;
 use crate::http::request_body::{BodyError, RequestBody};
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::limits::Limits;
 use crate::socket::Socket;
 use crate::undelivered::Undelivered;
@@ -57,23 +57,23 @@ pub(crate) enum ForwardError {
 
 impl ForwardError {
     /// Logs the error, and converts it to the error response for the client.
-    pub(crate) fn report(&self, backend: &Backend, delivery: Delivery) -> Own {
+    pub(crate) fn report(&self, backend: &Backend, delivery: Delivery) -> ProxyError {
         tracing::info!(backend = backend.id, address = %backend.address, error = %self, "no response");
         match self {
-            Self::NotConnected { .. } | Self::ConnectTimedOut(_) => Own::Unreachable,
-            Self::ResponseTimedOut(_) => Own::TimedOut,
+            Self::NotConnected { .. } | Self::ConnectTimedOut(_) => ProxyError::Unreachable,
+            Self::ResponseTimedOut(_) => ProxyError::TimedOut,
             // Avoid a 410, which would tell the client that the request was not sent.
-            Self::Revoked => Own::Interrupted,
+            Self::Revoked => ProxyError::Interrupted,
             Self::Http(error) => {
                 let mut cause = error.source();
                 while let Some(error) = cause {
                     if let Some(BodyError::TooSlow(_)) = error.downcast_ref() {
-                        return Own::SlowBody;
+                        return ProxyError::SlowBody;
                     }
                     cause = error.source();
                 }
                 let is_cut_off = delivery != Delivery::Repeatable || backend.ended.is_cancelled();
-                if is_cut_off && !error.is_parse() { Own::Interrupted } else { Own::Invalid }
+                if is_cut_off && !error.is_parse() { ProxyError::Interrupted } else { ProxyError::Invalid }
             }
         }
     }
@@ -111,10 +111,10 @@ pub(crate) async fn forward(
         }
     }
     let progress = request.body_mut().watch_progress();
-    let pending = undelivered.begin(DeliveryStep::Connection, &backend.id, Own::Unreachable);
+    let pending = undelivered.begin(DeliveryStep::Connection, &backend.id, ProxyError::Unreachable);
     let connected = connect(backend, delivery, limits).await;
     let has_failed = connected.is_err() && !backend.ending().is_cancelled();
-    pending.end(has_failed.then_some(Own::Unreachable));
+    pending.end(has_failed.then_some(ProxyError::Unreachable));
     let mut socket = match connected {
         Ok(stream) => Socket::new(stream, limits).until(backend.ended.clone()),
         Err(error) if error.kind() == io::ErrorKind::TimedOut && !is_once => {

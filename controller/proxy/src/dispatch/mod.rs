@@ -12,7 +12,7 @@ use crate::http::cookie_scope::KeyCookies;
 use crate::http::prefix::{self, Prefix};
 use crate::http::request::{self, Origin, REQUEST_ID, Refusal};
 use crate::http::request_body::RequestBody;
-use crate::http::response::{self, Own};
+use crate::http::response::{self, ProxyError};
 use crate::http::trusted;
 use crate::proxy::Proxy;
 use crate::routing::route::Route;
@@ -66,7 +66,9 @@ impl Proxy {
                 let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
                 // Try the path's token first, since it may be valid under a host that looks foreign.
                 self.try_answer(parts, body, from, hold, &mut record).await.map_err(|own| match own {
-                    Own::BadRequest(Refusal::NoToken) | Own::Unknown if is_foreign => Own::UnknownHost,
+                    ProxyError::BadRequest(Refusal::NoToken) | ProxyError::Unknown if is_foreign => {
+                        ProxyError::UnknownHost
+                    }
                     own => own,
                 })
             }
@@ -115,29 +117,29 @@ impl Proxy {
         from: Origin,
         hold: Duration,
         record: &mut Record,
-    ) -> Result<Response<Content>, Own> {
-        if let Some(to) = prefix::back_under(&parts) {
+    ) -> Result<Response<Content>, ProxyError> {
+        if let Some(to) = prefix::redirect_under_token(&parts) {
             // Redirect with 307, which preserves the method and the body.
             return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
         }
         if parts.uri.path() == "/ready" {
-            return Err(if self.is_ready() { Own::Ready } else { Own::NotReady });
+            return Err(if self.is_ready() { ProxyError::Ready } else { ProxyError::NotReady });
         }
         if parts.uri.path() == "/"
             && let Some(to) = &self.root_redirect
         {
             return Ok(response::redirect(StatusCode::MOVED_PERMANENTLY, to.clone()).map(Content::own));
         }
-        let host = request::host(&parts).map_err(Own::BadRequest)?;
+        let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
         let uri = parts.uri.clone();
-        let (token, target) = request::split_target(&uri).map_err(Own::BadRequest)?;
-        request::check_service_worker(&parts).map_err(Own::BadRequest)?;
+        let (token, target) = request::split_target(&uri).map_err(ProxyError::BadRequest)?;
+        request::check_service_worker(&parts).map_err(ProxyError::BadRequest)?;
         let until = Instant::now() + hold;
         let route = self.route(token, hold).await?;
         if !route.allows_host(&host)
             && !self.aliases.read().iter().any(|alias| route.allows_host_of(alias, &host))
         {
-            return Err(Own::WrongHost);
+            return Err(ProxyError::WrongHost);
         }
         record.set_route(&route);
 
@@ -146,7 +148,7 @@ impl Proxy {
             prefix::hide_other_tokens(&mut parts.headers, token);
             request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
         });
-        let in_use = InUse::new(&route, &self.slots).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &self.slots).ok_or(ProxyError::Busy)?;
         let responded = self.forward(token, &route, until, request).await?;
         let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
@@ -161,14 +163,14 @@ impl Proxy {
         route: &Route,
         until: Instant,
         request: Request<RequestBody>,
-    ) -> Result<(Response<Incoming>, Option<Connection>), Own> {
+    ) -> Result<(Response<Incoming>, Option<Connection>), ProxyError> {
         let mut sent =
             forward(&route.backend, request, Delivery::Repeatable, &self.limits, &self.undelivered).await;
         if let Err(ForwardError::NotConnected { request, .. }) = sent {
             self.routes().forget(token);
             let again = self.route(token, until.saturating_duration_since(Instant::now())).await?;
             if again.backend.id != route.backend.id {
-                return Err(Own::Ended);
+                return Err(ProxyError::Ended);
             }
             sent = forward(&again.backend, *request, Delivery::Repeatable, &self.limits, &self.undelivered)
                 .await;

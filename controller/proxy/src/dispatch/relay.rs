@@ -7,7 +7,7 @@ use crate::dispatch::early_hints::EarlyHints;
 use crate::dispatch::response_body::{BackendBody, Content};
 use crate::http::request;
 use crate::http::request_body::RequestBody;
-use crate::http::response::{self, Own};
+use crate::http::response::{self, ProxyError};
 use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::slots::InUse;
@@ -61,7 +61,7 @@ impl Relay {
         token: Option<&str>,
         in_use: InUse,
         record: &Record,
-    ) -> Result<Response<Content>, Own> {
+    ) -> Result<Response<Content>, ProxyError> {
         let (mut parts, body) = response.into_parts();
         let protocol = parts.headers.get(header::UPGRADE).cloned();
         self.hints.add_to(&mut parts.headers);
@@ -72,12 +72,12 @@ impl Relay {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
                 tracing::info!(id = ?record.id, backend = in_use.backend.id, "unrequested protocol upgrade");
-                return Err(Own::Invalid);
+                return Err(ProxyError::Invalid);
             };
             let mut gate = if waits { new_gate(proxy, route) } else { None };
             if let Some(gate) = &mut gate {
                 gate.cover();
-                unless_closed(poll_fn(|cx| gate.poll_save(cx).map_err(Own::from))).await?;
+                unless_revoked(poll_fn(|cx| gate.poll_save(cx).map_err(ProxyError::from))).await?;
             }
             let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
             add_upgrade(&mut parts.headers, protocol);
@@ -95,7 +95,7 @@ impl Relay {
             Response::new(match gate {
                 // Box this future, or it would enlarge the future of every other request.
                 Some(gate) => Content::Held(Box::new(
-                    unless_closed(Box::pin(HeldBody::hold_head(body, *gate, pace))).await?,
+                    unless_revoked(Box::pin(HeldBody::hold_head(body, *gate, pace))).await?,
                 )),
                 None => Content::Backend(body),
             })
@@ -113,10 +113,10 @@ fn new_gate<T>(proxy: &Proxy, route: &Route) -> Option<Box<Gate<T>>> {
 }
 
 /// Awaits a response head that is `held` for a file save, but fails if the request's token is revoked.
-async fn unless_closed<T>(held: impl Future<Output = Result<T, Own>>) -> Result<T, Own> {
+async fn unless_revoked<T>(held: impl Future<Output = Result<T, ProxyError>>) -> Result<T, ProxyError> {
     tokio::select! {
         held = held => held,
-        () = closing::closed() => Err(Own::NotSaved),
+        () = closing::closed() => Err(ProxyError::NotSaved),
     }
 }
 

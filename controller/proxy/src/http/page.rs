@@ -4,7 +4,7 @@ const PAGE: &str = include_str!("page.html");
 
 /// The icon on a status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sign {
+pub(crate) enum PageIcon {
     /// A spinner. The page reloads itself after `reload_after_s` seconds.
     Turning {
         reload_after_s: &'static str,
@@ -20,14 +20,14 @@ pub(crate) fn escape(text: &str) -> String {
 }
 
 /// Renders a status page. `title` and `advice` are HTML.
-pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
+pub(crate) fn page(title: &str, advice: &str, sign: PageIcon) -> String {
     page_with_form(title, advice, sign, "")
 }
 
 /// Renders a status page with the HTML `form` below the advice. Only `advice` may contain a user's text.
-pub(crate) fn page_with_form(title: &str, advice: &str, sign: Sign, form: &str) -> String {
+pub(crate) fn page_with_form(title: &str, advice: &str, sign: PageIcon, form: &str) -> String {
     let (sign, reload) = match sign {
-        Sign::Turning { reload_after_s } => (
+        PageIcon::Turning { reload_after_s } => (
             r#"<circle class="turning" cx="24" cy="24" r="20"/>"#,
             // Reload by script, since at a URL with a fragment a meta refresh only scrolls.
             format!(
@@ -36,9 +36,9 @@ pub(crate) fn page_with_form(title: &str, advice: &str, sign: Sign, form: &str) 
 <noscript><meta http-equiv="refresh" content="{reload_after_s}"></noscript>"#
             ),
         ),
-        Sign::Ended => (r#"<path class="sign" d="M16 24h16"/>"#, String::new()),
-        Sign::Blank => ("", String::new()),
-        Sign::Problem => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
+        PageIcon::Ended => (r#"<path class="sign" d="M16 24h16"/>"#, String::new()),
+        PageIcon::Blank => ("", String::new()),
+        PageIcon::Problem => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
     };
     PAGE.replace("{reload}", &reload)
         .replace("{sign}", sign)

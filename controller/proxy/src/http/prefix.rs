@@ -42,7 +42,7 @@ fn is_same_host(one: &str, other: &str) -> bool {
 /// Returns the redirect target for a request that has no token, but whose same-origin `Referer` has one.
 ///
 /// Unlike forwarding, a redirect keeps the token in the URL, and so in the `Referer` of later requests.
-pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
+pub(crate) fn redirect_under_token(parts: &Parts) -> Option<HeaderValue> {
     let referer = parts.headers.get(header::REFERER)?;
     let target = parts.uri.path_and_query()?.as_str();
     if !target.starts_with('/') || looks_like_token(first_segment(target)) {
@@ -146,7 +146,7 @@ impl<'a> Prefix<'a> {
         Some(value.split_inclusive('>').map(rewrite).collect())
     }
 
-    /// Relaxes `Referrer-Policy` so that same-origin requests carry the path, which [`back_under`] needs.
+    /// Relaxes `Referrer-Policy` so that same-origin requests carry the path, which [`redirect_under_token`] needs.
     fn referrer_policy(&mut self, value: &str) -> Option<String> {
         let policies = value.split(',').map(|policy| match policy.trim() {
             "no-referrer" => "same-origin",
@@ -277,7 +277,8 @@ mod tests {
             let request = Request::get(with_tokens(target)).header("host", "c.example");
             let request = site.iter().fold(request, |request, site| request.header("sec-fetch-site", *site));
             let (parts, ()) = request.header("referer", with_tokens(referer)).body(()).unwrap().into_parts();
-            let to = back_under(&parts).map(|to| String::from_utf8(to.as_bytes().to_vec()).unwrap());
+            let to =
+                redirect_under_token(&parts).map(|to| String::from_utf8(to.as_bytes().to_vec()).unwrap());
             assert_eq!(to, expected.map(with_tokens), "{target} from {referer}");
         }
     }

@@ -1,7 +1,7 @@
 //! The proxy's own responses, and the headers that it adds to or removes from backends' responses.
 
 use crate::http::headers::{ERROR, remove_hop_headers};
-use crate::http::page::{Sign, page};
+use crate::http::page::{PageIcon, page};
 use crate::http::request::REQUEST_ID;
 use bytes::Bytes;
 use holdfast_api::proxy::NoRoute;
@@ -23,7 +23,7 @@ const RELOAD: &str = "Reload the page to try again.";
 
 /// A response that the proxy generates itself, usually an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Own {
+pub(crate) enum ProxyError {
     #[error("{0}")]
     BadRequest(crate::http::request::Refusal),
     #[error("this token is not valid for this host name or port; use the URL as connect has returned it")]
@@ -98,7 +98,7 @@ pub(crate) enum Own {
     NotReady,
 }
 
-impl From<Option<NoRoute>> for Own {
+impl From<Option<NoRoute>> for ProxyError {
     fn from(reason: Option<NoRoute>) -> Self {
         match reason {
             Some(NoRoute::Unknown) => Self::Unknown,
@@ -123,7 +123,7 @@ impl From<Option<NoRoute>> for Own {
     }
 }
 
-impl Own {
+impl ProxyError {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
@@ -200,7 +200,8 @@ impl Own {
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController
         );
-        let turning = Sign::Turning { reload_after_s: if for_key && was_held { "0" } else { RETRY_AFTER_S } };
+        let turning =
+            PageIcon::Turning { reload_after_s: if for_key && was_held { "0" } else { RETRY_AFTER_S } };
         let (title, advice, sign) = match self {
             Self::Starting => {
                 ("Your session is starting", "This page will open automatically in a moment.", turning)
@@ -215,60 +216,62 @@ impl Own {
             Self::Frozen => ("No session can start while the service recovers", KEEPS_TRYING, turning),
             Self::Ending => ("Your previous session is still ending", KEEPS_TRYING, turning),
             Self::BacksOff => ("Your session has failed and will start again", KEEPS_TRYING, turning),
-            Self::Exited => ("This session ends before it responds", RELOAD, Sign::Problem),
+            Self::Exited => ("This session ends before it responds", RELOAD, PageIcon::Problem),
             Self::Unknown => (
                 "There is no session at this address",
                 "The address may be incomplete. Go back, or open the session again from where you started it.",
-                Sign::Problem,
+                PageIcon::Problem,
             ),
             Self::UnknownHost => (
                 "This host name is not known",
                 "No site is served under this name. Check the address for a typing error.",
-                Sign::Problem,
+                PageIcon::Problem,
             ),
-            Self::NoToken => ("This session needs its link", OPEN_AGAIN, Sign::Problem),
+            Self::NoToken => ("This session needs its link", OPEN_AGAIN, PageIcon::Problem),
             Self::Foreign => (
                 "Another page cannot open this session",
                 "Open it in a tab of its own. A frame needs its token, and a page in the template's allowed_origins.",
-                Sign::Problem,
+                PageIcon::Problem,
             ),
-            Self::Held => ("This session is in use by something else", "Try again later.", Sign::Problem),
+            Self::Held => ("This session is in use by something else", "Try again later.", PageIcon::Problem),
             Self::Suspended => {
-                ("This session is suspended", "An operator must allow it to start again.", Sign::Ended)
+                ("This session is suspended", "An operator must allow it to start again.", PageIcon::Ended)
             }
-            Self::Asleep => ("This session is asleep", "This address does not wake it.", Sign::Ended),
-            Self::Failing => ("This session fails to start", RELOAD, Sign::Problem),
+            Self::Asleep => ("This session is asleep", "This address does not wake it.", PageIcon::Ended),
+            Self::Failing => ("This session fails to start", RELOAD, PageIcon::Problem),
             Self::Interrupted => (
                 "This session was interrupted",
                 "Your request may have been carried out, so it was not sent again. Reload the page to continue.",
-                Sign::Problem,
+                PageIcon::Problem,
             ),
             Self::NotSaved => (
                 "Your change may not be saved",
                 "Your request may have been carried out, so it was not sent again. Check the result before you repeat it.",
-                Sign::Problem,
+                PageIcon::Problem,
             ),
-            Self::Expired if for_key => ("This address has expired", OPEN_AGAIN, Sign::Ended),
+            Self::Expired if for_key => ("This address has expired", OPEN_AGAIN, PageIcon::Ended),
             Self::Expired => (
                 "This address has expired",
                 "Your session is still running. Go back to where you opened it, and open it again.",
-                Sign::Ended,
+                PageIcon::Ended,
             ),
-            Self::Revoked => ("Your access was revoked", "This address will not work any more.", Sign::Ended),
+            Self::Revoked => {
+                ("Your access was revoked", "This address will not work any more.", PageIcon::Ended)
+            }
             Self::Ended => (
                 "This session has ended",
                 "Go back to where you opened it, and open it again. This address will not work any more.",
-                Sign::Ended,
+                PageIcon::Ended,
             ),
             Self::Unreachable | Self::Invalid | Self::TimedOut => {
-                ("This session is not responding", "Reload the page in a moment.", Sign::Problem)
+                ("This session is not responding", "Reload the page in a moment.", PageIcon::Problem)
             }
             Self::BadRequest(_)
             | Self::WrongHost
             | Self::Gone
             | Self::UnreadableRoute
             | Self::SlowBody
-            | Self::Ready => ("This address does not work", OPEN_AGAIN, Sign::Problem),
+            | Self::Ready => ("This address does not work", OPEN_AGAIN, PageIcon::Problem),
         };
         page(title, advice, sign)
     }

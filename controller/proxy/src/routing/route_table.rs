@@ -21,7 +21,7 @@
 
 use crate::backend::Backend;
 use crate::closing::Holder;
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::routing::route::Route;
 use crate::routing::slots::is_scarce;
 use holdfast_api::key_url::{Question, Verb};
@@ -50,9 +50,9 @@ pub(crate) type Answer = watch::Sender<Progress>;
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
     /// The lookup is pending. A request that times out gets this response.
-    Waits(Own),
+    Waits(ProxyError),
     /// The lookup is over, with its result or the error response for the waiting requests.
-    Answered(Result<Found, Own>),
+    Answered(Result<Found, ProxyError>),
 }
 
 /// A controller's answer about a valid token.
@@ -162,7 +162,7 @@ impl Routes {
             return Lookup::TooMany;
         }
         let token: Arc<str> = Arc::from(token);
-        let answer = Arc::new(watch::Sender::new(Progress::Waits(Own::Starting)));
+        let answer = Arc::new(watch::Sender::new(Progress::Waits(ProxyError::Starting)));
         if asked_ms.is_none() {
             self.to_ask.insert(token.clone());
         }
@@ -204,7 +204,7 @@ impl Routes {
     }
 
     /// Caches a controller's response and wakes its waiters. Ignores a response that nobody needs any more.
-    pub(crate) fn answered(&mut self, token: &str, found: Result<RouteInfo, Own>, now_ms: u64) {
+    pub(crate) fn answered(&mut self, token: &str, found: Result<RouteInfo, ProxyError>, now_ms: u64) {
         let awaited = self.take_awaited(token);
         if awaited.is_none() && !self.known.contains_key(token) {
             return;
@@ -234,7 +234,7 @@ impl Routes {
     }
 
     /// Records why the lookup of a key URL is still pending.
-    pub(crate) fn set_reason(&self, token: &str, reason: Own) {
+    pub(crate) fn set_reason(&self, token: &str, reason: ProxyError) {
         if let Some(awaited) = self.awaited.get(token) {
             awaited.answer.send_replace(Progress::Waits(reason));
         }
@@ -383,7 +383,7 @@ mod tests {
     use crate::routing::slots::{InUse, RequestSlots};
     use tokio_util::task::TaskTracker;
 
-    fn info(backend: &str) -> Result<RouteInfo, Own> {
+    fn info(backend: &str) -> Result<RouteInfo, ProxyError> {
         Ok(crate::routing::route::tests::info(backend))
     }
 
@@ -453,8 +453,8 @@ mod tests {
         let mut routes = Routes::default();
         let answer = awaited(&mut routes, "t");
         questions(&mut routes);
-        routes.answered("t", Err(Own::Revoked), 0);
-        assert!(matches!(*answer.borrow(), Progress::Answered(Err(Own::Revoked))));
+        routes.answered("t", Err(ProxyError::Revoked), 0);
+        assert!(matches!(*answer.borrow(), Progress::Answered(Err(ProxyError::Revoked))));
         let _again = awaited(&mut routes, "t");
         assert_eq!(questions(&mut routes), ["t"]);
     }
@@ -485,7 +485,7 @@ mod tests {
             assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), Some("ba-1".into()));
         }
         assert_eq!(questions(&mut routes), ["t"]);
-        routes.answered("t", Err(Own::Revoked), REFRESH_AFTER_MS);
+        routes.answered("t", Err(ProxyError::Revoked), REFRESH_AFTER_MS);
         assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), None);
     }
 

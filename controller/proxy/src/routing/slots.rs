@@ -16,12 +16,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::task::TaskTracker;
 
-/// A key may use the reserved last quarter only if it holds less than `1 / FEW_OF` of all slots.
-const FEW_OF: usize = 64;
+/// A key may use the reserved last quarter only if it holds less than `1 / SMALL_SHARE_DIVISOR` of all slots.
+const SMALL_SHARE_DIVISOR: usize = 64;
 /// A key may hold this many slots even when they are scarce. A browser opens as many connections for a page.
-const FEW_MIN: usize = 6;
+const SMALL_SHARE_MIN: usize = 6;
 /// The limit on one host's waiting requests while the table of pending lookups is nearly full.
-const FEW_AWAITED: usize = 64;
+const SCARCE_WAITERS_MAX: usize = 64;
 
 /// Returns whether at least three quarters of `max` are used.
 pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
@@ -64,7 +64,7 @@ impl RequestSlots {
 
     /// Returns whether a key with `held` slots may take another. Waiting requests count towards the load too.
     fn is_within_share(&self, held: usize) -> bool {
-        held < (self.max / FEW_OF).max(FEW_MIN) || {
+        held < (self.max / SMALL_SHARE_DIVISOR).max(SMALL_SHARE_MIN) || {
             let requests = self.max - self.in_use.available_permits() + self.waiting.load(Ordering::Relaxed);
             !is_scarce(requests.max(self.connections.len()), self.max)
         }
@@ -88,7 +88,7 @@ impl RequestSlots {
         let waiters = &mut *self.waiters.lock();
         let held = waiters.by_host.get(host).map_or(0, BTreeMap::len);
         let has_room = self.waiting.load(Ordering::Relaxed) < self.max;
-        if has_room && self.is_within_share(held) && (held < FEW_AWAITED || !routes_are_scarce) {
+        if has_room && self.is_within_share(held) && (held < SCARCE_WAITERS_MAX || !routes_are_scarce) {
             self.waiting.fetch_add(1, Ordering::Relaxed);
         } else {
             waiters.by_host.get_mut(host)?.pop_first();
@@ -169,12 +169,13 @@ mod tests {
     fn the_last_awaited_routes_are_for_hosts_with_few_waiting_requests() {
         let slots = RequestSlots::new(&Limits::new(1 << 20), TaskTracker::new());
         let scarce = true;
-        let mut taken: Vec<_> = (0..=FEW_AWAITED).map(|_| slots.wait("busy", scarce).unwrap()).collect();
+        let mut taken: Vec<_> =
+            (0..=SCARCE_WAITERS_MAX).map(|_| slots.wait("busy", scarce).unwrap()).collect();
         taken.extend([slots.wait("quiet", scarce).unwrap(), slots.wait("busy", !scarce).unwrap()]);
         let is_displaced = |slot: &mut WaitSlot<'_>| slot.displaced.try_recv() == Err(TryRecvError::Closed);
         let displaced: Vec<_> = taken.iter_mut().map(is_displaced).collect();
         assert!(displaced[0] && !displaced[1..].contains(&true));
-        assert_eq!(slots.waiting.load(Ordering::Relaxed), FEW_AWAITED + 2);
+        assert_eq!(slots.waiting.load(Ordering::Relaxed), SCARCE_WAITERS_MAX + 2);
         drop(taken);
         assert_eq!(slots.waiting.load(Ordering::Relaxed), 0);
         assert!(slots.waiters.lock().by_host.is_empty());

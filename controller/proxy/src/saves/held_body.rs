@@ -1,7 +1,7 @@
 //! The body of a response that waits for saves. Its head, each piece, the trailers and the end all pass
 //! through a [`Gate`], since any of them may tell the client that a write has succeeded.
 
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::saves::NotSaved;
 use crate::saves::gate::{ASSURED_BYTES, Gate};
 use bytes::Bytes;
@@ -54,7 +54,7 @@ pub(crate) struct HeldBody<B> {
 
 impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
     /// Wraps `body`, and waits for the save that allows the response head to be sent.
-    pub(crate) async fn hold_head(body: B, gate: Gate<Piece>, pace: Pace) -> Result<Self, Own> {
+    pub(crate) async fn hold_head(body: B, gate: Gate<Piece>, pace: Pace) -> Result<Self, ProxyError> {
         let has_ended = body.is_end_stream();
         let awaits_body = pace == Pace::Batched || body.size_hint().exact().is_some();
         let mut held = Self { body, has_ended, gate, held_bytes: 0, pace, pause: None, aborted: None };
@@ -63,7 +63,7 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
             polled => polled,
         });
         if let Ok(Err(_)) = timeout(SMALL_BODY_WITHIN, small_body).await {
-            return Err(Own::Interrupted);
+            return Err(ProxyError::Interrupted);
         }
         held.gate.cover();
         poll_fn(|cx| {

@@ -38,7 +38,7 @@ impl<S> HeldStream<S> {
 
     /// Ignores write errors until the gate is drained. A backend that has closed its socket refuses writes,
     /// and the error would end the tunnel before its last bytes are delivered.
-    fn unless_holding<T>(&self, written: io::Result<T>, discarded: T) -> io::Result<T> {
+    fn defer_write_error<T>(&self, written: io::Result<T>, discarded: T) -> io::Result<T> {
         if self.is_drained() { written } else { Ok(written.unwrap_or(discarded)) }
     }
 }
@@ -86,16 +86,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for HeldStream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for HeldStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, data));
-        Poll::Ready(self.unless_holding(written, data.len()))
+        Poll::Ready(self.defer_write_error(written, data.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = ready!(Pin::new(&mut self.stream).poll_flush(cx));
-        Poll::Ready(self.unless_holding(flushed, ()))
+        Poll::Ready(self.defer_write_error(flushed, ()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = ready!(Pin::new(&mut self.stream).poll_shutdown(cx));
-        Poll::Ready(self.unless_holding(closed, ()))
+        Poll::Ready(self.defer_write_error(closed, ()))
     }
 }

@@ -10,7 +10,7 @@ pub(crate) mod gate;
 pub(crate) mod held_body;
 pub(crate) mod held_stream;
 
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::metrics::Metrics;
 use holdfast_api::proxy::SaveRequest;
 use holdfast_types::PendingRequests;
@@ -36,7 +36,7 @@ pub(crate) struct Writer {
 #[error("the write may not be saved")]
 pub(crate) struct NotSaved;
 
-impl From<NotSaved> for Own {
+impl From<NotSaved> for ProxyError {
     fn from(NotSaved: NotSaved) -> Self {
         Self::NotSaved
     }

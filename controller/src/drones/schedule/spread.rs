@@ -61,7 +61,7 @@ fn need_once_saved(need: &Need) -> Option<Need> {
 }
 
 /// Returns the `others` (id, backend count) with at most average load, if the key's home drone is crowded.
-fn far_emptier(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
+fn targets_if_crowded(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
     let drones = others.len() as u64;
     let total: u64 = others.iter().map(|(_, backends)| backends).sum();
     if 2 * drones * home_backends < 3 * total + 2 * drones * CROWDED_MARGIN {
@@ -95,7 +95,7 @@ impl SuitableDrones<'_> {
         let sample = self.among(&record.cluster, &record.pool).sample(rng, SAMPLE_DRONES);
         let others = sample.filter(|drone| drone.id != home.id && is_as_good(drone));
         let others: Vec<_> = others.map(|drone| (drone.id, drone.record.backend_count)).collect();
-        far_emptier(record.backend_count, &others)
+        targets_if_crowded(record.backend_count, &others)
     }
 }
 
@@ -106,11 +106,11 @@ mod tests {
 
     #[test]
     fn only_a_home_with_far_more_than_its_share_is_left() {
-        assert_eq!(far_emptier(11, &[(2, 0), (3, 0)]), [2, 3]);
-        assert_eq!(far_emptier(154, &[(2, 150), (3, 50)]), [3]);
-        assert!(far_emptier(153, &[(2, 150), (3, 50)]).is_empty());
-        assert!(far_emptier(3, &[(2, 0)]).is_empty());
-        assert!(far_emptier(100, &[]).is_empty());
+        assert_eq!(targets_if_crowded(11, &[(2, 0), (3, 0)]), [2, 3]);
+        assert_eq!(targets_if_crowded(154, &[(2, 150), (3, 50)]), [3]);
+        assert!(targets_if_crowded(153, &[(2, 150), (3, 50)]).is_empty());
+        assert!(targets_if_crowded(3, &[(2, 0)]).is_empty());
+        assert!(targets_if_crowded(100, &[]).is_empty());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! the cluster's own names lacks a certificate or soon will, or if proxies serve different certificates.
 
 use crate::fleet::failed_visits::ProxyTls;
-use crate::health::{first_of_each_kind, some_of};
+use crate::health::{first_of_each_kind, join_first_few};
 use crate::reporting::certificates::{CertificateVerdict, FAULTS_SHOWN_MAX, state_word};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::certificates::{CertificateInfo, CertificateSource, CertificateState};
@@ -158,14 +158,15 @@ impl CertificateFacts {
             self.stored_for(host).next().is_none()
                 && self.proxies.iter().all(|proxy| self.file_for(proxy, host).is_none())
         });
-        let hosts = some_of(uncovered.cloned(), ", ");
+        let hosts = join_first_few(uncovered.cloned(), ", ");
         let note = Finding::of(Kind::CertificateWarning, format!("no proxy has a certificate for {hosts}"));
         (!hosts.is_empty()).then(|| note.with_advice(GET_ONE))
     }
 
     /// Notes proxies that do not serve the cluster's certificates. They may get TLS some other way.
     fn unfed(&self) -> Option<Finding> {
-        let unfed = some_of(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");
+        let unfed =
+            join_first_few(self.proxies.iter().filter(|it| !it.is_fed).map(|it| it.name.clone()), ", ");
         let message = format!("the cluster's certificates are not served by {unfed}");
         let note = Finding::of(Kind::CertificateWarning, message)
             .with_advice("a proxy needs --tls-cert, and Plane's proxy takes none");
@@ -184,7 +185,7 @@ impl CertificateFacts {
                 .chain(&self.hosts)
                 .any(|name| self.has_public_file(proxy, name) && is_ordered(name))
         });
-        let proxies = some_of(overriding.map(|proxy| proxy.name.clone()), ", ");
+        let proxies = join_first_few(overriding.map(|proxy| proxy.name.clone()), ", ");
         let message = format!("the --tls-cert of {proxies} is served in place of ordered certificates");
         let advice =
             "that ends when it expires, or when you delete the proxy.pem of a machine that has joined";
@@ -198,7 +199,7 @@ impl CertificateFacts {
                 let message = format!("proxy {name} has not confirmed the cluster's newest certificates");
                 problems.push(Finding::of(Kind::ProxiesDiffer, message).with_advice("see its log"));
             }
-            let reported = some_of(report.iter().flat_map(|report| report.problems.clone()), "; ");
+            let reported = join_first_few(report.iter().flat_map(|report| report.problems.clone()), "; ");
             if !reported.is_empty() {
                 problems.push(Finding::of(Kind::ProxyProblem, format!("proxy {name}: {reported}")));
             }
@@ -217,7 +218,7 @@ impl CertificateFacts {
             public.retain(|name| cluster.iter().any(|proxy| self.has_public_file(proxy, name)));
             for proxy in cluster.iter().filter(|proxy| proxy.report.is_some()) {
                 let lacking = public.iter().copied().filter(|name| !self.has_public_file(proxy, name));
-                let names = some_of(lacking.cloned(), ", ");
+                let names = join_first_few(lacking.cloned(), ", ");
                 if !names.is_empty() {
                     let message =
                         format!("proxy {} lacks the certificate that another serves for {names}", proxy.name);

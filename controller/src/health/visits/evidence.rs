@@ -198,7 +198,7 @@ fn why_no_route(
         _ if failure.is_unplaced => {
             return keeps_recurring(failure).then(|| (KeyFault::Unplaced, failure.cause.clone()));
         }
-        Some(last) if last.ended_unasked() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
+        Some(last) if last.ended_by_itself() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
         // No backend was started for the key, and its visitors give up before the proxy learns why.
         _ => {
             return keeps_recurring(failure)
@@ -209,7 +209,7 @@ fn why_no_route(
         return None;
     }
     let has_exited = matches!(ended.state(), BackendState::Terminated { exit_code: Some(_), .. });
-    let fault = if ended.has_worked() {
+    let fault = if ended.start_succeeded() {
         keeps_recurring(failure).then_some(KeyFault::NotServing)?
     } else if has_exited || ended.last_address().is_some() {
         KeyFault::NotReady

@@ -4,7 +4,7 @@
 //! with the keys that proxies have recently served.
 
 use crate::fleet::failed_visits::{FailedVisits, FailingKey, KeyFault};
-use crate::health::{first_of_each_kind, some_of};
+use crate::health::{first_of_each_kind, join_first_few};
 use holdfast_api::delivery::{BlockedPath, OPEN_BACKEND_PORTS};
 use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use std::collections::BTreeMap;
@@ -56,10 +56,11 @@ fn finding(kind: Kind, template: Option<&str>, keys: &[&FailingKey]) -> Finding 
         let slash = if key.namespace.is_empty() { "" } else { "/" };
         by_cause.entry(key.cause.as_str()).or_default().push(format!("{}{slash}{}", key.namespace, key.name));
     }
-    let each = by_cause.into_iter().map(|(cause, names)| format!("{} ({cause})", some_of(names, ", ")));
+    let each =
+        by_cause.into_iter().map(|(cause, names)| format!("{} ({cause})", join_first_few(names, ", ")));
     let s = if keys.len() == 1 { "" } else { "s" };
     let of = template.map(|name| format!(" of template {name}")).unwrap_or_default();
-    Finding::of(kind, format!("requests fail for {} key{s}{of}: {}", keys.len(), some_of(each, "; ")))
+    Finding::of(kind, format!("requests fail for {} key{s}{of}: {}", keys.len(), join_first_few(each, "; ")))
         .with_advice("see `holdfast keys show KEY` and `holdfast keys logs KEY`")
 }
 

@@ -97,7 +97,7 @@ pub async fn checked_connect(
     let mut request: ConnectRequest = write.json()?;
     request.spawn_config.iter().try_for_each(|config| check_executable_fields(&config.executable))?;
     check_numbers(&request.auth, &write)?;
-    request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
+    request.wait_ms = Some(waited.attempt_wait_ms(request.capped_wait_ms()));
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
     }
@@ -125,7 +125,7 @@ pub async fn checked_connect(
         app.metrics.acquired(HolderKind::Backend);
     }
     if let Some(request_id) = request_id
-        && log_budget::take_line()
+        && log_budget::may_log_line()
     {
         let ConnectResponse { backend_id: backend, spawned, .. } = &connected.body;
         tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");

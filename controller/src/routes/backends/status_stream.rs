@@ -41,7 +41,7 @@ fn after(backend: &BackendRecord, last: Option<BackendStatus>) -> VecDeque<(u64,
         .collect()
 }
 
-struct Follow {
+struct StatusFollower {
     app: App,
     id: String,
     subscription: Subscription,
@@ -50,7 +50,7 @@ struct Follow {
     _slots: (OwnedSemaphorePermit, Vec<ClientSlot>),
 }
 
-impl Follow {
+impl StatusFollower {
     async fn next(&mut self) -> Option<(u64, BackendState)> {
         loop {
             if let Some((time_ms, state)) = self.due.pop_front() {
@@ -113,7 +113,7 @@ async fn status_stream(
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let due = after(&backend, last);
-    let follow = Follow { app, id, subscription, last, due, _slots: slots };
+    let follow = StatusFollower { app, id, subscription, last, due, _slots: slots };
     let stream = futures::stream::unfold(follow, |mut follow| async move {
         let (time_ms, state) = follow.next().await?;
         let message = public_status(time_ms, &state);

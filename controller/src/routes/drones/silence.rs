@@ -20,20 +20,20 @@ const IN_FLIGHT_MS: u64 = 500;
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Hearing {
+enum SilenceVerdict {
     Silent,
     Heard,
     Undecided,
 }
 
 /// Judges a drone at `now_ms`, for a request that arrived at `asked_ms`. Both are cluster time.
-fn hearing(drone: &DroneRecord, demand: &Demand, asked_ms: u64, now_ms: u64) -> Hearing {
+fn hearing(drone: &DroneRecord, demand: &Demand, asked_ms: u64, now_ms: u64) -> SilenceVerdict {
     if demand.is_silent(drone, now_ms) || has_missed_heartbeats(drone, now_ms) {
-        Hearing::Silent
+        SilenceVerdict::Silent
     } else if drone.heard_at_ms() > asked_ms + IN_FLIGHT_MS || now_ms > asked_ms + WAIT_MS_MAX {
-        Hearing::Heard
+        SilenceVerdict::Heard
     } else {
-        Hearing::Undecided
+        SilenceVerdict::Undecided
     }
 }
 
@@ -57,8 +57,8 @@ pub(super) async fn confirm(
             return Ok(());
         }
         match hearing(&drone, &demand(view)?, asked_ms, point.now_ms) {
-            Hearing::Silent => return Ok(()),
-            Hearing::Heard => {
+            SilenceVerdict::Silent => return Ok(()),
+            SilenceVerdict::Heard => {
                 let age_ms = point.now_ms.saturating_sub(drone.heard_at_ms());
                 let message = format!(
                     "drone {name} is not lost: it was heard from {age_ms} ms ago, so its keys could get second backends. \
@@ -66,7 +66,7 @@ pub(super) async fn confirm(
                 );
                 return Err(Failure::new(ApiErrorKind::ChangeUnsafe, message));
             }
-            Hearing::Undecided => tokio::time::sleep(POLL).await,
+            SilenceVerdict::Undecided => tokio::time::sleep(POLL).await,
         }
         point = app.read(Consistency::Linearizable).await?;
     }
@@ -74,13 +74,13 @@ pub(super) async fn confirm(
 
 #[cfg(test)]
 mod tests {
-    use super::Hearing::{Heard, Silent, Undecided};
+    use super::SilenceVerdict::{Heard, Silent, Undecided};
     use super::*;
     use crate::test_records::{drone, heartbeat};
 
     const ASKED_MS: u64 = 100_000;
 
-    fn judged(drone: DroneRecord, heard_ms: u64, now_ms: u64) -> Hearing {
+    fn judged(drone: DroneRecord, heard_ms: u64, now_ms: u64) -> SilenceVerdict {
         let drone = DroneRecord { heartbeat: Some(heartbeat(heard_ms, 1)), ..drone };
         hearing(&drone, &Demand::new(Default::default(), 3), ASKED_MS, now_ms)
     }

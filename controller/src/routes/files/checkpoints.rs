@@ -1,6 +1,6 @@
 //! Routes that save a key's files on request, name checkpoints, and fork files.
 
-use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, save_now, to_the_end};
+use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, run_detached, save_now};
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::checkpoints::{check_access, check_template, is_admin, propose, record_of};
@@ -168,7 +168,7 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let save = chosen.or(last).ok_or_else(|| Failure::not_found("the key has no save to copy"))?;
     let fork =
         Fork { from, save, template: record.checkpoints.template, to, store: store.url, epoch, drones };
-    let copied = to_the_end(&app.clone(), async move {
+    let copied = run_detached(&app.clone(), async move {
         fork.run(&app).await?;
         info(&app.read_back().await?, fork.to)
     })

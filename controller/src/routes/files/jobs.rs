@@ -140,12 +140,12 @@ pub(super) async fn find_store(
 
 pub(super) fn owned_epoch(store: &FilesStoreInfo) -> Result<u64, Failure> {
     let is_new = store.keys == 0 && store.problem.is_none();
-    let why = if is_new { status::not_claimed } else { status::not_owned };
+    let why = if is_new { status::unclaimed_message } else { status::not_owned };
     store.epoch.ok_or_else(|| Failure::files_unavailable(why(&store.url)))
 }
 
 /// Runs `work` to completion even if the client disconnects, for work that locks or suspends a key.
-pub async fn to_the_end<T: Send + 'static>(
+pub async fn run_detached<T: Send + 'static>(
     app: &App,
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -237,7 +237,7 @@ async fn replace_by_drone(
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
     let epoch = owned_epoch(&store)?;
     let store_drones = StoreDrones::of(&app, &store.url, drones)?.reading(&app, &key)?;
-    let replaced = to_the_end(&app.clone(), async move {
+    let replaced = run_detached(&app.clone(), async move {
         if restart {
             restore_running(&app, &caller, &key, (store.url.as_str(), epoch), &store_drones, &choice).await?;
             return info(&app.read_back().await?, key);
@@ -251,7 +251,7 @@ async fn replace_by_drone(
             SaveKind::Delete => FilesJob::Delete { key: key.clone(), token },
             _ => FilesJob::Restore { key: key.clone(), token, save },
         };
-        replace::by_drone(&app, &key, (&store.url, epoch), &store_drones, job).await?;
+        replace::run_on_drone(&app, &key, (&store.url, epoch), &store_drones, job).await?;
         info(&app.read_back().await?, key)
     })
     .await?;
@@ -265,9 +265,9 @@ pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
     let epoch = owned_epoch(&store)?;
     let store_drones = StoreDrones::of(app, &store.url, drones)?.reading(app, &key)?;
     let own = app.clone();
-    to_the_end(app, async move {
+    run_detached(app, async move {
         let job = |token| FilesJob::Delete { key: key.clone(), token };
-        replace::by_drone(&own, &key, (&store.url, epoch), &store_drones, job).await
+        replace::run_on_drone(&own, &key, (&store.url, epoch), &store_drones, job).await
     })
     .await
 }
@@ -310,7 +310,7 @@ async fn stop_and_reserve(
 ) -> Result<(u64, LeaseConfig), Failure> {
     let hung_up = CancellationToken::new();
     let _cancels = hung_up.clone().drop_guard();
-    to_the_end(&app.clone(), async move {
+    run_detached(&app.clone(), async move {
         reserve_running(&app, &caller, &key, (url.as_str(), epoch), &hung_up).await
     })
     .await
@@ -323,7 +323,7 @@ async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>,
     if !matches!(request.save.kind, SaveKind::Import | SaveKind::Restore) {
         return Err(Failure::invalid("save.kind", "must be import or restore"));
     }
-    let committed = to_the_end(&app.clone(), async move {
+    let committed = run_detached(&app.clone(), async move {
         replace::commit(&app, &key, request).await?;
         info(&app.read_back().await?, key)
     })

@@ -1,6 +1,6 @@
 //! Routes for a key's environment variables. Its next backend gets those in its template's `key_env`.
 
-use super::{check_is_callers, check_key, named_key};
+use super::{check_key, check_key_access, named_key};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write};
@@ -51,7 +51,7 @@ pub fn routes() -> Vec<Route> {
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyEnv>, Failure> {
     let key = named_key(&caller, &query)?;
     let view = app.read(query.consistency()?).await?.view;
-    check_is_callers(&view, &caller, &key)?;
+    check_key_access(&view, &caller, &key)?;
     let stored = view.key_settings(&key.namespace, &key.name)?.env.into_iter();
     let env = stored.map(|(name, value)| (name, (!caller.hides_secrets).then_some(value))).collect();
     Ok(Json(KeyEnv { env }))
@@ -87,7 +87,7 @@ async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated
     }
     let key = KeyConfig { name, namespace, tag: String::new() };
     let view = app.read(Consistency::Linearizable).await?.view;
-    check_is_callers(&view, &caller, &key)?;
+    check_key_access(&view, &caller, &key)?;
     if let Some(templates) = caller.templates() {
         let listed = listed(&view, &key.namespace, templates)?;
         if let Some(other) = changes.keys().find(|variable| !listed.contains(variable)) {

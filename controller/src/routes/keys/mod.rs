@@ -267,7 +267,7 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
 }
 
 /// Refuses a key of another namespace, or of a template that the caller may not use.
-pub fn check_is_callers<R: ReadState>(
+pub fn check_key_access<R: ReadState>(
     view: &View<R>,
     caller: &Caller,
     key: &KeyConfig,

@@ -85,7 +85,7 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
 fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failure> {
     let since_ms = point.now_ms.saturating_sub(OUTPUT_KEEP_MS);
     let mut drones = BTreeMap::new();
-    point.view.each_drone_heard(since_ms, |id, drone| {
+    point.view.each_recent_drone(since_ms, |id, drone| {
         if !drone.is_plane() && drone.heard_at_ms() >= since_ms {
             drones.insert(id, drone);
         }

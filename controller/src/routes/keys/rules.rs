@@ -173,7 +173,7 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPa
     let point = app.read(query.consistency()?).await?;
     let drones = app.drone_list().await?;
     let page = scan(move || {
-        let mut rows = point.view.ruled_keys(after.as_bytes(), limit + 1)?;
+        let mut rows = point.view.keys_with_rules(after.as_bytes(), limit + 1)?;
         let last = (rows.len() > limit).then(|| &rows[limit - 1].0);
         let next_cursor = last.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
         rows.truncate(limit);

@@ -52,9 +52,9 @@ async fn stop(
     let StopKey { name, namespace, token, wait_ms } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
-    let deadline = Instant::now() + Duration::from_millis(waited.share_of(wait_ms.unwrap_or(0)));
+    let deadline = Instant::now() + Duration::from_millis(waited.attempt_wait_ms(wait_ms.unwrap_or(0)));
     let held = LockToken { namespace, name, token };
-    let updated = ask_to_end(&app, &caller, &held).await?;
+    let updated = request_stop(&app, &caller, &held).await?;
     if updated {
         // The stop is already committed, so report `OutcomeUnknown` instead of a "nothing was done" error.
         let unknown = |message| Failure::new(ApiErrorKind::OutcomeUnknown, message);
@@ -70,7 +70,7 @@ async fn stop(
 }
 
 /// Asks the holder of `held.token` to stop. Returns false if that token does not hold the key.
-async fn ask_to_end(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
+async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
     let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
     let command = match key.backend_id() {

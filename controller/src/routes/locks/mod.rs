@@ -127,7 +127,7 @@ async fn acquire(
     write: Write,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
     let (mut attempt, wait_ms) = begin(&app, &caller, clients, claim.as_deref(), is_managed, write).await?;
-    let limit = Duration::from_millis(waited.share_of(wait_ms));
+    let limit = Duration::from_millis(waited.attempt_wait_ms(wait_ms));
     let wait = LockWait::begin(Duration::from_millis(waited.0.unwrap_or(0)), limit);
     let _slot = (!limit.is_zero()).then(|| app.open.waiting_connects.take()).transpose()?;
     let Replayable { body, replayed } = tokio::select! {
@@ -149,7 +149,7 @@ pub async fn acquire_now(
     write: Write,
 ) -> Result<(Replayable<LockLease>, Attempt), Failure> {
     let (mut attempt, wait_ms) = begin(app, caller, client, claim, is_managed, write).await?;
-    let wait = LockWait::begin(Duration::ZERO, Duration::from_millis(Waited(None).share_of(wait_ms)));
+    let wait = LockWait::begin(Duration::ZERO, Duration::from_millis(Waited(None).attempt_wait_ms(wait_ms)));
     Ok((take_lock(app, &mut attempt, wait, false).await?, attempt))
 }
 

@@ -4,7 +4,7 @@ use super::{drones, parse};
 use crate::app::{App, Consistency};
 use crate::code::{self, fenced, unavailable};
 use crate::error::Failure;
-use crate::files::status::{not_claimed, not_owned};
+use crate::files::status::{not_owned, unclaimed_message};
 use crate::http::args::{PathArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
@@ -123,7 +123,7 @@ async fn begin(
     let before = view.files(&code_key(&name))?.unwrap_or_default();
     let drones = drones::matching(&app, &template).await?;
     let store = choose_store(&before, &drones).ok_or_else(|| unavailable(drones::NO_DRONE_FOR_CODE))?;
-    view.files_store(store)?.ok_or_else(|| unavailable(&not_claimed(store)))?;
+    view.files_store(store)?.ok_or_else(|| unavailable(&unclaimed_message(store)))?;
     let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
     let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
     // Reuse the last upload only if it is pinned and of this store epoch. Otherwise it may have been deleted.

@@ -23,7 +23,7 @@ pub async fn matching(app: &App, template: &Template) -> Result<Vec<DroneRecord>
     scan(move || {
         let mut drones = Vec::new();
         let kind = template.launch.kind();
-        view.each_drone_heard(since_ms, |_, drone| {
+        view.each_recent_drone(since_ms, |_, drone| {
             let is_of_pool = drone.cluster == template.cluster && drone.pool == template.pool;
             let suits = drone.offer.has(&template.labels) && drone.offer.may_run(kind);
             if is_of_pool && suits && drone.heard_at_ms() >= since_ms {

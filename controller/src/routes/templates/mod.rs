@@ -44,15 +44,15 @@ const PAGE_MAX: usize = 100;
 
 /// A template's fields as written, which is how they are stored and shown. Duplicates are refused.
 #[derive(Default)]
-struct Written(Map<String, Value>);
+struct WrittenFields(Map<String, Value>);
 
-impl<'de> Deserialize<'de> for Written {
+impl<'de> Deserialize<'de> for WrittenFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for Written {
+impl<'de> Visitor<'de> for WrittenFields {
     type Value = Self;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -72,7 +72,7 @@ impl<'de> Visitor<'de> for Written {
 
 /// Checks the body of a PUT, and fills in the defaults.
 fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Failure> {
-    let Written(fields) = parse_object(body)?;
+    let WrittenFields(fields) = parse_object(body)?;
     let unset_code = if fields.contains_key("code") { WantedCode::Removed } else { WantedCode::Current };
     let mut source = Value::Object(fields);
     spawn_fields::check_template_fields(&source)?;
@@ -132,7 +132,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
 
 /// Refuses a key domain under a cluster's name, where Plane's proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
 /// are the only ones that need no DNS, and are allowed for trials.
-fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
+fn check_not_under_cluster(domain: &str, cluster: &str) -> Result<(), Failure> {
     let domain = host_name(domain);
     let host = host_name(cluster);
     if domain == host || (domain.ends_with(&format!(".{host}")) && host != "localhost") {
@@ -171,8 +171,8 @@ fn check_hosts<R: ReadState>(
     let mut domains: BTreeSet<_> =
         settings.default_key_domain.iter().flat_map(|domain| names.key_domains(domain.clone())).collect();
     if let Some(domain) = &template.key_domain {
-        view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
-        clusters.iter().try_for_each(|cluster| check_apart(domain, cluster))?;
+        view.each_recent_drone(0, |_, drone| clusters.extend([drone.cluster]))?;
+        clusters.iter().try_for_each(|cluster| check_not_under_cluster(domain, cluster))?;
         domains.insert(domain.clone());
     }
     each_template(view, String::new(), |other_name, TemplateRecord { template: other, .. }| {

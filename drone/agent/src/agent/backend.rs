@@ -42,7 +42,7 @@ pub(super) struct End {
 
 /// The state of the file that durably records a request to terminate a backend.
 #[derive(Debug, Default)]
-pub(super) struct Noted {
+pub(super) struct EndNoteState {
     pub(super) durable: Option<TerminationKind>,
     pub(super) writing: bool,
 }
@@ -70,7 +70,7 @@ pub(super) struct Backend {
     pub(super) overdue_since: Option<i64>,
     /// A termination that was requested before `lifecycle` existed.
     pub(super) end: Option<End>,
-    pub(super) noted: Noted,
+    pub(super) noted: EndNoteState,
     /// The ids of spawn actions to acknowledge once the backend's journal record is durable.
     pub(super) spawn_acks: Vec<String>,
     /// The terminate actions to acknowledge once they are durable or carried out.
@@ -87,7 +87,7 @@ impl Backend {
     }
 
     /// Returns where to poll the backend's connections: by default, at its port on this machine.
-    pub(super) fn connections_at(&self) -> Option<ScanTarget> {
+    pub(super) fn effective_scan_target(&self) -> Option<ScanTarget> {
         self.scan_target.or(self.address.map(|address| ScanTarget { pid: None, port: address.port() }))
     }
 

@@ -95,7 +95,8 @@ impl Agent {
         if self.drains.next_poll().is_some_and(|at| at <= now) {
             self.drains.is_polling = true;
             let ids = self.drains.backends.iter().map(|(id, _)| id);
-            let targets = ids.filter_map(|id| Some((id.clone(), self.backends.get(id)?.connections_at()?)));
+            let targets =
+                ids.filter_map(|id| Some((id.clone(), self.backends.get(id)?.effective_scan_target()?)));
             self.effects.push(Effect::PollDraining(targets.collect()));
         }
     }

@@ -21,7 +21,7 @@ impl Agent {
         if !self.backends.contains(id) {
             debug!(backend = id, "asked to end a backend that is not here");
             // Acknowledge only if the request is remembered, since a deferred spawn may be resent.
-            if self.admission.end_first(id, reason, self.longest_lease(), now) {
+            if self.admission.remember_early_end(id, reason, self.longest_lease(), now) {
                 self.acknowledge(action_id);
             }
             return;
@@ -31,7 +31,7 @@ impl Agent {
         }
         let end = End { kind, reason, kill_at: self.grace_until(id, now) };
         if !self.end(id, end, now) {
-            self.deliver_again(id);
+            self.resend_termination(id);
         }
         let Some(backend) = self.backends.get_mut(id) else { return };
         let is_durable = backend.noted.durable.is_some_and(|noted| noted >= kind);
@@ -145,7 +145,7 @@ impl Agent {
     }
 
     /// Resends a termination that is in progress to the guard, which may have missed it.
-    fn deliver_again(&mut self, id: &str) {
+    fn resend_termination(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if let Some(desired) = &mut backend.desired
             && desired.end.is_some()

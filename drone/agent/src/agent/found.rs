@@ -42,7 +42,7 @@ impl Agent {
             backend.end = Some(End { kind, reason: note.reason, kill_at });
         }
         match verdict {
-            DirVerdict::Finished => self.was_finished(id, now),
+            DirVerdict::Finished => self.drop_finished(id, now),
             DirVerdict::Guarded(record) => {
                 let address = record.address;
                 self.know(id, &record, now);
@@ -69,13 +69,13 @@ impl Agent {
                 warn!(backend = id, "the backend has no guard: killing its leftover processes");
                 self.know(id, &record, now);
                 self.delay_spawns(id, &record);
-                self.end_left(id);
+                self.kill_leftovers(id);
             }
             DirVerdict::Damaged(damage) => {
                 warn!(backend = id, "unusable backend journal: {damage}; killing its leftover processes");
-                self.end_left(id);
+                self.kill_leftovers(id);
             }
-            DirVerdict::Elsewhere(record) => self.is_elsewhere(id, &record, now),
+            DirVerdict::Elsewhere(record) => self.handle_moved_dir(id, &record, now),
             DirVerdict::Newer(version) => {
                 warn!(
                     backend = id,
@@ -124,7 +124,7 @@ impl Agent {
     }
 
     /// Drops a backend whose end needs no report, usually because it was already acknowledged.
-    pub(super) fn was_finished(&mut self, id: &str, now: i64) {
+    pub(super) fn drop_finished(&mut self, id: &str, now: i64) {
         self.confirmed(id);
         self.admission.finished(id);
         let Some(backend) = self.remove_backend(id) else { return };
@@ -133,10 +133,10 @@ impl Agent {
             self.acknowledge(action_id);
         }
         self.alive -= 1;
-        self.move_on(now);
+        self.finish_move(now);
     }
 
-    fn is_elsewhere(&mut self, id: &str, record: &Record, now: i64) {
+    fn handle_moved_dir(&mut self, id: &str, record: &Record, now: i64) {
         warn!(
             backend = id,
             "it may run on the machine that this data directory was moved from: its key has to expire"
@@ -162,10 +162,10 @@ impl Agent {
         self.admission.adopted(id, i64::MAX);
         self.timers.set(&id.to_owned(), Some(now.saturating_add_unsigned(EXPIRY_MS_MAX)));
         self.alive -= 1;
-        self.move_on(now);
+        self.finish_move(now);
     }
 
-    fn end_left(&mut self, id: &str) {
+    fn kill_leftovers(&mut self, id: &str) {
         if let Some(backend) = self.backends.get_mut(id) {
             backend.phase = Phase::Ending;
         }
@@ -210,7 +210,7 @@ impl Agent {
             Phase::Preparing { spawn, .. } => self.effects.push(Effect::Create(spawn.clone())),
             Phase::Connecting => {
                 warn!(backend = id, "the guard's greeting timed out: killing guard and backend");
-                self.end_left(id);
+                self.kill_leftovers(id);
             }
             Phase::Unreported => {
                 info!(backend = id, "dropping an unreported backend: its key has expired");
@@ -297,7 +297,7 @@ impl Agent {
     }
 
     /// Handles the completed cleanup of a backend that had no guard.
-    pub(super) fn left_ended(&mut self, id: &str, left: Left, now: i64) {
+    pub(super) fn leftovers_killed(&mut self, id: &str, left: Left, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Ending) {
             return;
@@ -320,6 +320,6 @@ impl Agent {
         }
         // Without a record the key is unknown, so nothing can be reported and the key expires.
         self.effects.push(Effect::Forget { backend: id.to_owned() });
-        self.was_finished(id, now);
+        self.drop_finished(id, now);
     }
 }

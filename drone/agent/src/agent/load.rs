@@ -21,7 +21,7 @@ impl Agent {
             let status = backend.latest.as_ref().map_or(BackendStatus::Scheduled, |state| state.status());
             *backends.entry(status).or_default() += 1;
         }
-        let lease_left_ms = self.keeper.first_end().map(|at| at.saturating_sub(now));
+        let lease_left_ms = self.keeper.first_soft_deadline().map(|at| at.saturating_sub(now));
         Load { is_connected: self.session.is_some(), backends, lease_left_ms }
     }
 }

@@ -237,7 +237,7 @@ impl Agent {
             Input::Looked { backend, judged } => self.looked(&backend, judged.map(|judged| *judged), now),
             Input::Greeted { backend, told } => self.greeted(&backend, told, now),
             Input::GuardEnded { backend } => self.guard_ended(backend),
-            Input::LeftEnded { backend, left } => self.left_ended(&backend, left, now),
+            Input::LeftEnded { backend, left } => self.leftovers_killed(&backend, left, now),
             Input::Observed { backend, observation } => self.observed(&backend, observation, now),
             Input::NotLive { backend, problem } => self.not_live(&backend, problem, now),
             Input::Connections(found) => self.connections(found, now),
@@ -287,7 +287,7 @@ impl Agent {
                 self.effects.push(Effect::KeepClusterId(id));
             }
         }
-        self.move_on(now);
+        self.finish_move(now);
         self.admission.tidy(now);
     }
 
@@ -532,7 +532,9 @@ impl Agent {
     /// Starts polling the connections of a backend that has become ready.
     fn watch_connections(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        let (Some(token), Some(scan_target)) = (backend.token, backend.connections_at()) else { return };
+        let (Some(token), Some(scan_target)) = (backend.token, backend.effective_scan_target()) else {
+            return;
+        };
         backend.connections_watched = true;
         self.effects.push(Effect::WatchConnections { backend: id.to_owned(), token, scan_target });
     }
@@ -567,7 +569,7 @@ impl Agent {
         self.timers.set(&id.to_owned(), None);
         self.confirmed(id);
         self.alive -= 1;
-        self.move_on(now);
+        self.finish_move(now);
     }
 
     /// Unblocks spawns of an adopted backend's key, once its renewal is answered or the backend is over.

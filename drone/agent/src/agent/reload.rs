@@ -89,7 +89,7 @@ impl Agent {
     }
 
     /// Returns true if the drone is exiting for a reload and leaves its backends running.
-    pub fn has_left(&self) -> bool {
+    pub fn exits_for_reload(&self) -> bool {
         self.left
     }
 }

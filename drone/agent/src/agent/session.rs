@@ -68,7 +68,7 @@ impl Agent {
         self.lease = handshake.lease;
         self.max_ttl_ms = handshake.max_ttl_ms;
         self.set_greeting_timeouts(now);
-        self.keeper.ask_again(now);
+        self.keeper.resend_renewals(now);
         self.cluster.session = handshake.cluster_id;
         self.compare_clusters(now);
     }
@@ -98,7 +98,7 @@ impl Agent {
                 self.cluster.moving_to = Some((id, until));
                 // Kill the old cluster's backends, which the new cluster does not know.
                 self.end_all(TerminationKind::Hard, TerminationReason::Lost, now, now);
-                self.move_on(now);
+                self.finish_move(now);
             }
             (Some(id), None) => self.keep_cluster_id(id),
             // The controller is of the stored cluster: cancel any switch. Its terminations continue.
@@ -123,7 +123,7 @@ impl Agent {
     }
 
     /// Completes a move to another cluster once the old backends are gone or their keys have expired.
-    pub(super) fn move_on(&mut self, now: i64) {
+    pub(super) fn finish_move(&mut self, now: i64) {
         let left = self.alive;
         let Some((id, _)) = self.cluster.moving_to.take_if(|(_, until)| left == 0 || now >= *until) else {
             return;

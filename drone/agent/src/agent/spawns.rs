@@ -17,7 +17,7 @@ pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
 /// waiting, and another drone can serve it once the failure is reported.
 const CREATE_MS_MAX: i64 = RETRY_MS;
 /// The message of a backend that was terminated before its spawn was accepted.
-const ENDED_FIRST: &str = "its end was asked for before it came";
+const EARLY_END_MESSAGE: &str = "its end was asked for before it came";
 
 pub(super) struct Request {
     pub(super) executable: serde_json::Value,
@@ -89,12 +89,12 @@ impl Agent {
             Verdict::TooLate => {
                 let reason = TerminationReason::KeyExpired;
                 // Remember the refusal, since a duplicate may have later deadlines and must not start.
-                if !self.admission.end_first(id, reason, lease, now) {
+                if !self.admission.remember_early_end(id, reason, lease, now) {
                     return;
                 }
                 Some((reason, "its soft deadline has passed".to_owned()))
             }
-            Verdict::Ended(reason) => Some((reason, ENDED_FIRST.to_owned())),
+            Verdict::Ended(reason) => Some((reason, EARLY_END_MESSAGE.to_owned())),
         };
         let parsed = check_name("backend_id", id)
             .and_then(|()| Ok((Executable::parse(&executable)?, RunOptions::of(&executable)?)));
@@ -153,9 +153,9 @@ impl Agent {
             return;
         }
         // Remember the termination, so that the spawn is refused if it still arrives.
-        if self.admission.end_first(id, reason, self.longest_lease(), now) {
-            info!(backend = id, "not started: {ENDED_FIRST}");
-            self.refuse(id, token, (reason, ENDED_FIRST), false, now);
+        if self.admission.remember_early_end(id, reason, self.longest_lease(), now) {
+            info!(backend = id, "not started: {EARLY_END_MESSAGE}");
+            self.refuse(id, token, (reason, EARLY_END_MESSAGE), false, now);
         }
     }
 
@@ -210,7 +210,7 @@ impl Agent {
                 let problem = format!("this drone's disk cannot take it: {problem}");
                 self.refuse(id, token, (reason, &problem), true, now);
                 self.alive -= 1;
-                return self.move_on(now);
+                return self.finish_move(now);
             }
             Err(CreateFailure::Exists) => {
                 warn!(
@@ -221,7 +221,7 @@ impl Agent {
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }
-                return self.was_finished(id, now);
+                return self.drop_finished(id, now);
             }
         };
         let spawn = spawn.clone();

@@ -109,7 +109,7 @@ impl Bench {
                 return self.reply(verdict);
             }
             UploadFinal(plan) => {
-                let id = self.copy.name_save(plan.generation, plan.parent, 0);
+                let id = self.copy.next_save_id(plan.generation, plan.parent, 0);
                 return Ok(FilesEvent::Save(Some(Save {
                     id,
                     kind: SaveKind::End,
@@ -157,7 +157,7 @@ fn the_record_is_opened_before_the_note_and_closed_before_it() {
     assert!(bench.copy.awaits_save() && !bench.copy.may_be_evicted());
     assert_eq!(bench.close(), "Refresh Read FindBackend RequestSync UploadFinal Commit WriteNote");
     assert!(!bench.record.is_open && bench.copy.may_be_evicted());
-    assert!(bench.copy.take_listing(1, &bench.record) && !bench.copy.may_be_evicted());
+    assert!(bench.copy.handle_listed(1, &bench.record) && !bench.copy.may_be_evicted());
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn files_that_are_too_large_are_not_read_again_until_someone_asks() {
     bench.failing = Some(("UploadFinal", || FilesError::TooLarge("limit".into()).into()));
     assert!(bench.close().ends_with("UploadFinal SaveProblem: limit") && !bench.copy.awaits_save());
     assert!(bench.close().ends_with("RequestSync: limit"));
-    bench.copy.check_again();
+    bench.copy.invalidate_close();
     assert!(bench.close().ends_with("UploadFinal: limit"));
 }
 
@@ -197,7 +197,7 @@ fn an_inherited_copy_is_saved_only_if_its_files_are_not_older_than_the_head() {
         (true, true, "CheckRollback FailIfDisowned GiveUp SaveProblem"),
     ] {
         let mut bench = Bench { has_older_files, ..Bench::running() };
-        let id = bench.copy.name_save(bench.record.generation, None, 1);
+        let id = bench.copy.next_save_id(bench.record.generation, None, 1);
         bench.commit(id);
         if is_inherited {
             bench.copy.install(bench.copy.note.clone().unwrap(), Instant::now());
@@ -211,7 +211,7 @@ fn an_inherited_copy_is_saved_only_if_its_files_are_not_older_than_the_head() {
 fn a_copy_whose_note_goes_back_is_set_aside_even_if_its_files_look_new() {
     let mut bench = Bench::running();
     let earlier = bench.copy.note.clone();
-    let id = bench.copy.name_save(bench.record.generation, None, 1);
+    let id = bench.copy.next_save_id(bench.record.generation, None, 1);
     bench.commit(id);
     bench.copy.note.as_mut().unwrap().facts.base = Some(id);
     bench.copy.last_committed = Some(id);
@@ -224,7 +224,7 @@ fn a_process_that_was_rolled_back_with_its_machine_saves_nothing() {
     let mut bench = Bench::running();
     bench.commit(SaveId { generation: bench.record.generation, sequence: 7 });
     // An attempt after the rollback sorts after the head.
-    bench.copy.name_save(bench.record.generation, None, 9);
+    bench.copy.next_save_id(bench.record.generation, None, 9);
     let mut saver = Saver::new(Default::default(), &bench.copy, true, Instant::now()).unwrap();
     let mut outcome = Ok(FilesEvent::Done);
     while let Some(effects) = saver.step(&mut bench.copy, outcome, Instant::now()) {

@@ -129,7 +129,7 @@ impl WorkingCopy {
     }
 
     /// Forces the next attempt to close the working copy to reread the files and their record.
-    pub fn check_again(&mut self) {
+    pub fn invalidate_close(&mut self) {
         if let WorkingCopyState::Vacant(vacancy) = &mut self.state {
             vacancy.settled = None;
             if let FinalSave::TooLarge(_) = vacancy.final_save {
@@ -139,7 +139,7 @@ impl WorkingCopy {
     }
 
     /// Handles files that the Raft log lists as open or damaged here. Returns true if they need closing.
-    pub fn take_listing(&mut self, epoch: u64, record: &FilesRecord) -> bool {
+    pub fn handle_listed(&mut self, epoch: u64, record: &FilesRecord) -> bool {
         let is_news = !self.is_settled(epoch, record);
         self.may_be_open |= is_news;
         is_news
@@ -157,7 +157,7 @@ impl WorkingCopy {
     }
 
     /// Allocates a save id that sorts after its parent and all earlier attempts, which may be in flight.
-    pub fn name_save(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
+    pub fn next_save_id(&mut self, generation: Generation, parent: Option<SaveId>, wall_ms: u64) -> SaveId {
         let previous =
             [self.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
         let id = SaveId::next(generation, previous.max(), wall_ms);

@@ -185,7 +185,7 @@ fn sentences() {
                 }
                 Ending(kind) => keeper.ending("ba", kind),
                 Ended => keeper.ended("ba"),
-                NewSession(now) => keeper.ask_again(now),
+                NewSession(now) => keeper.resend_renewals(now),
             }
         }
     }
@@ -346,7 +346,7 @@ proptest! {
                     ending = true;
                     stopped |= kind == Hard;
                 }
-                LeaseEvent::NewSession => keeper.ask_again(now),
+                LeaseEvent::NewSession => keeper.resend_renewals(now),
             }
             prop_assert!(
                 killed || now < latest.hard_terminate_at,

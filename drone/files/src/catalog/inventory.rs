@@ -115,7 +115,7 @@ impl Inventory {
     /// which bounds a download's requests. `unsent` bytes are still to be stored.
     ///
     /// Live saves compact rarely but in bulk: a few chunks moved beside volatile ones would soon move again.
-    pub fn choose_leaving(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
+    pub fn mark_for_compaction(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
         let mut slots: Vec<&mut Slot> =
             self.slots.iter_mut().flatten().filter(|it| it.references > 0).collect();
         let used: u64 = slots.iter().map(|slot| slot.used).sum();

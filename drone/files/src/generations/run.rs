@@ -179,7 +179,7 @@ impl<'a> BackupRun<'a> {
         let needed: Vec<u64> = generations.iter().filter_map(|it| it.controllers).collect();
         self.backup.store.prune_controller_backups(&needed, &damaged).await?;
 
-        self.read_share(checked).await;
+        self.scrub_due_keys(checked).await;
         if let Some(last) = self.backup.index.get_mut().generations.last_mut() {
             last.failed_keys = self.report.get_mut().failures.len() as u64;
         }
@@ -324,7 +324,7 @@ impl<'a> BackupRun<'a> {
     }
 
     /// Reads and verifies the saves of the keys that are due, least recently read first.
-    async fn read_share(&self, mut keys: Vec<(&KeyStore, KeySurvey)>) {
+    async fn scrub_due_keys(&self, mut keys: Vec<(&KeyStore, KeySurvey)>) {
         let read_ms = |key: &KeyStore| self.backup.recorded(key).read_ms;
         keys.sort_by_cached_key(|(key, _)| read_ms(key));
         let mut extra_bytes = EXTRA_BYTES_MAX;

@@ -3,7 +3,7 @@
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
 use super::stamp::Stamp;
-use super::{Moment, Task, Tracker};
+use super::{ReadMode, Task, Tracker};
 use crate::catalog::Catalog;
 use crate::chunk::BLOCK_BYTES;
 use crate::cut::Cutter;
@@ -112,7 +112,7 @@ impl Tracker {
     }
 
     /// Returns true if the tracker assumes that the last save has this file's current content.
-    pub fn is_believed_saved(&self, id: Id) -> bool {
+    pub fn is_assumed_saved(&self, id: Id) -> bool {
         let changes = &self.changes;
         self.mirror[id].kind() == Kind::File
             && ![&changes.unread, &changes.doubtful, &changes.captured].iter().any(|set| set.contains(&id))
@@ -127,11 +127,11 @@ impl Tracker {
         catalog: &mut Catalog,
     ) -> Result<Option<u64>> {
         let saved_id = match self.mirror[id].saved_id {
-            Some(saved_id) if self.is_believed_saved(id) => saved_id,
+            Some(saved_id) if self.is_assumed_saved(id) => saved_id,
             _ => return Ok(None),
         };
-        let open = match self.open_file(dirs, id, Moment::Compare)? {
-            Some(open) if self.is_believed_saved(id) => open,
+        let open = match self.open_file(dirs, id, ReadMode::Compare)? {
+            Some(open) if self.is_assumed_saved(id) => open,
             _ => return Ok(None),
         };
         let start = open.next_data(position).unwrap_or(u64::MAX - WINDOW_BYTES);

@@ -43,7 +43,7 @@ impl Dirs {
     }
 
     pub(super) fn open(&mut self, mirror: &Mirror, dir: Id) -> Result<Lookup<'_>> {
-        let Some(mut way) = mirror.way_to(dir) else { return Ok(Lookup::Orphaned) };
+        let Some(mut way) = mirror.dirs_to(dir) else { return Ok(Lookup::Orphaned) };
         match self.last.as_ref().and_then(|(last, _)| way.iter().position(|id| id == last)) {
             Some(at) => drop(way.drain(..=at)),
             None => self.last = None,

@@ -135,7 +135,7 @@ impl Mirror {
     }
 
     /// Returns the directories from below the root down to `dir`, or `None` if `dir` is unreachable.
-    pub fn way_to(&self, mut dir: Id) -> Option<Vec<Id>> {
+    pub fn dirs_to(&self, mut dir: Id) -> Option<Vec<Id>> {
         let mut way = Vec::new();
         while dir != ROOT {
             way.push(dir);
@@ -147,7 +147,7 @@ impl Mirror {
 
     /// Returns one of the inode's paths, beginning with `.`.
     pub fn path(&self, id: Id) -> Vec<u8> {
-        let way = self.way_to(id).unwrap_or_default();
+        let way = self.dirs_to(id).unwrap_or_default();
         let names = way.iter().map(|&id| &*self[id].links[0].1);
         std::iter::once(&b"."[..]).chain(names).collect::<Vec<_>>().join(&b'/')
     }

@@ -34,7 +34,7 @@ pub(crate) use dirs::Dirs;
 pub(crate) use mirror::{Id, Mirror, ROOT};
 pub use pool::WatchPool;
 pub use reading::has_writers;
-pub(crate) use reading::{Moment, OpenFile, Witness};
+pub(crate) use reading::{OpenFile, ReadMode, WriterCache};
 pub(crate) use refresh::Purpose;
 pub(crate) use stamp::Stamp;
 
@@ -95,7 +95,7 @@ pub(crate) struct Changes {
 
 impl Changes {
     /// Returns true if anything is known to need saving. Ignores files that only may have changed.
-    pub fn are_any(&self) -> bool {
+    pub fn needs_capture(&self) -> bool {
         self.needs_save || !self.unread.is_empty()
     }
 }

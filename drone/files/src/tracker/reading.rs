@@ -40,14 +40,14 @@ const BLOCKS_PER_CHECK: usize = 256;
 const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
-pub(crate) struct Witness<'a> {
+pub(crate) struct WriterCache<'a> {
     /// `None` if rereading the files is cheaper than querying the writers.
     writers: Option<&'a dyn Writers>,
     may_write_directly: OnceCell<bool>,
     mapped: OnceCell<Option<BTreeSet<u64>>>,
 }
 
-impl<'a> Witness<'a> {
+impl<'a> WriterCache<'a> {
     /// Call this only when no stamp is [fresh](Stamp::is_fresh), so that one query holds for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
@@ -69,15 +69,15 @@ impl<'a> Witness<'a> {
 
 /// The situation in which a file is opened, which determines how far a read can be trusted.
 #[derive(Clone, Copy)]
-pub(crate) enum Moment<'a> {
+pub(crate) enum ReadMode<'a> {
     /// The file is only compared, so the read need not stay valid.
     Compare,
     /// The writers are stopped. A read lease cannot disturb them, but flushing the file would take too long.
     Stop,
     /// The writers are running. A read lease is tried on idle files, or on all if too many to flush.
-    Running { witness: &'a Witness<'a>, are_many: bool },
+    Running { witness: &'a WriterCache<'a>, are_many: bool },
     /// The writers are running. After its stamp settled, the file was found unmapped and write-protected.
-    Unmapped { witness: &'a Witness<'a> },
+    Unmapped { witness: &'a WriterCache<'a> },
 }
 
 /// A file whose stamp in the mirror was current when it was opened.
@@ -107,7 +107,7 @@ impl OpenFile {
 
 impl Tracker {
     /// Waits until a change to any of `ids` would alter its stamp, if that takes only a clock tick.
-    pub fn outlast_stamps(&self, ids: &[Id]) {
+    pub fn wait_out_stamps(&self, ids: &[Id]) {
         let latest = ids.iter().map(|&id| self.mirror[id].stamp).filter(|stamp| stamp.is_fresh());
         latest.for_each(|stamp| stamp.outlast());
     }
@@ -144,7 +144,7 @@ impl Tracker {
     }
 
     /// Opens a file and decides how far to trust a read. Returns `None` if it was moved or removed.
-    pub fn open_file(&mut self, dirs: &mut Dirs, id: Id, moment: Moment<'_>) -> Result<Option<OpenFile>> {
+    pub fn open_file(&mut self, dirs: &mut Dirs, id: Id, moment: ReadMode<'_>) -> Result<Option<OpenFile>> {
         self.pace();
         self.unwatch(id);
         let Some((file, stamp)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
@@ -152,7 +152,7 @@ impl Tracker {
         };
         check_size(stamp.node.size)?;
         let has_moved = self.observe(id, stamp);
-        let is_unmapped = matches!(moment, Moment::Unmapped { .. });
+        let is_unmapped = matches!(moment, ReadMode::Unmapped { .. });
         if is_unmapped {
             wait_for_lock(&file);
         }
@@ -169,23 +169,23 @@ impl Tracker {
             return Ok(Some(open));
         }
         let may_lease = match moment {
-            Moment::Compare => false,
-            Moment::Stop => true,
-            Moment::Running { are_many, .. } => are_many || stamp.is_past(),
-            Moment::Unmapped { .. } => stamp.is_past(),
+            ReadMode::Compare => false,
+            ReadMode::Stop => true,
+            ReadMode::Running { are_many, .. } => are_many || stamp.is_past(),
+            ReadMode::Unmapped { .. } => stamp.is_past(),
         };
         if may_lease && try_lease(&open.file).is_ok() {
             open.is_watched = self.watch_file(id, &open.file);
             open.is_stable = true;
             open.is_trusted = true;
-        } else if let Moment::Running { witness, .. } = moment {
+        } else if let ReadMode::Running { witness, .. } = moment {
             let known = &self.mirror[id];
             let may_fault = has_moved || !(known.is_quiesced || witness.rules_out_mapping(known.inode.1));
             let is_ruled_out = !may_fault && witness.rules_out_direct_writes(&open.file, self);
             open.is_stable = finish_writes(&open.file).is_ok();
             open.is_trusted = open.is_stable && is_ruled_out;
             open.may_gain_by_stop = open.is_stable && may_fault && !has_moved;
-        } else if let Moment::Unmapped { witness } = moment {
+        } else if let ReadMode::Unmapped { witness } = moment {
             open.is_stable = !has_moved;
             open.is_trusted = open.is_stable && witness.rules_out_direct_writes(&open.file, self);
         }

@@ -69,7 +69,7 @@ impl Tracker {
     }
 
     fn has_answer(&self) -> bool {
-        self.purpose == Purpose::Scan && self.changes.are_any()
+        self.purpose == Purpose::Scan && self.changes.needs_capture()
     }
 
     fn open_root(&mut self) -> Result<Dirs> {
@@ -171,7 +171,7 @@ impl Tracker {
         id: Id,
         open: impl FnOnce(BorrowedFd<'_>, &[u8]) -> rustix::io::Result<Option<(T, Stat)>>,
     ) -> Result<Option<(T, Stamp)>> {
-        let link = self.mirror[id].links.iter().find(|(dir, _)| self.mirror.way_to(*dir).is_some());
+        let link = self.mirror[id].links.iter().find(|(dir, _)| self.mirror.dirs_to(*dir).is_some());
         let Some((dir, name)) = link.cloned() else { return Ok(None) };
         let Some(fd) = self.open_directory(dirs, dir)? else { return Ok(None) };
         let found = match open(fd, &name) {
@@ -209,7 +209,7 @@ impl Tracker {
             self.unlink(dir, name);
             return Ok(true);
         };
-        let way = self.mirror.way_to(dir).unwrap_or_default();
+        let way = self.mirror.dirs_to(dir).unwrap_or_default();
         check_depth(way.len() + 1)?;
         let known = self.mirror.find(inode, stamp.node.kind);
         if known.is_some_and(|id| way.contains(&id)) {

@@ -24,7 +24,7 @@ pub use channel::send_with_descriptors;
 pub use protocol::{
     COMMAND_SOCKET, CommandOrder, CommandReport, CommandRequest, EngineExec, Supervision, TERM,
 };
-pub(crate) use start::Surroundings;
+pub(crate) use start::CommandContext;
 
 use crate::Arm;
 use crate::drone_link::{bind, check_peer};
@@ -79,7 +79,7 @@ impl Commands {
     }
 
     /// Accepts connections and handles their requests. Without `surroundings`, starts no process.
-    pub fn serve(&mut self, surroundings: Option<&Surroundings<'_>>) {
+    pub fn serve(&mut self, surroundings: Option<&CommandContext<'_>>) {
         while let Ok((stream, _)) = self.listener.accept() {
             let admitted = check_peer(&stream)
                 .and_then(|()| stream.set_nonblocking(true))
@@ -98,7 +98,7 @@ impl Commands {
     }
 
     /// Handles a connection's next line. The drone waits for the response before it sends another.
-    fn advance(&mut self, mut command: PendingCommand, surroundings: Option<&Surroundings<'_>>) {
+    fn advance(&mut self, mut command: PendingCommand, surroundings: Option<&CommandContext<'_>>) {
         if !command.channel.receive() {
             // Deregister explicitly: closing is not enough while a forked child shares the descriptor.
             let _ = self.epoll.delete(&command.channel.stream);
@@ -129,7 +129,7 @@ impl Commands {
         &self,
         PendingCommand { channel, supervision }: PendingCommand,
         request: &[u8],
-        surroundings: Option<&Surroundings<'_>>,
+        surroundings: Option<&CommandContext<'_>>,
     ) -> io::Result<Option<Pid>> {
         if Arc::strong_count(&self.slots) > SUPERVISORS_MAX {
             let problem =

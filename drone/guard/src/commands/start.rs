@@ -19,7 +19,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 /// The backend in which commands are started.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct CommandContext<'a> {
     pub arm: &'a Arm,
     pub launch: &'a Arc<Launch>,
     pub container: &'a Container,
@@ -43,11 +43,11 @@ fn open_streams(drone: &UnixStream, request: &CommandRequest, launch: &Launch) -
 }
 
 pub(super) fn start(
-    surroundings: &Surroundings<'_>,
+    surroundings: &CommandContext<'_>,
     drone: &UnixStream,
     request: CommandRequest,
 ) -> io::Result<Pid> {
-    let Surroundings { arm, launch, container, start_before } = *surroundings;
+    let CommandContext { arm, launch, container, start_before } = *surroundings;
     let (program, arguments) =
         request.command.split_first().ok_or_else(|| io::Error::other("the command is empty"))?;
     let [input, output, errors] = open_streams(drone, &request, launch)?;
@@ -80,7 +80,7 @@ pub(super) fn start(
             let mut described = Arm { command: request.command, ..arm.clone() };
             described.cwd.extend(request.cwd);
             described.env.extend(request.env);
-            let error = start_error::as_a_shell(&described, error);
+            let error = start_error::map_path_error(&described, error);
             let _ = writeln!(own_errors, "holdfast: {}", start_error::describe_own(&described, &error));
             let code =
                 if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };

@@ -186,7 +186,7 @@ impl SandboxEntrance {
             }
         }
         self.filter.apply()?;
-        capabilities::keep_only(capabilities::OF_SANDBOX)
+        capabilities::keep_only(capabilities::KEPT_IN_SANDBOX)
     }
 }
 

@@ -12,7 +12,7 @@ use super::maintenance::{ETC_FILES, MountMaintenance, MountTable};
 use super::tree::{MountTree, NO_DEVICES, NO_SETUID, READ_ONLY, restrict};
 use super::{Context, Plan, ipc_limits, programs};
 use crate::Arm;
-use crate::isolation::{mount, own_mounts};
+use crate::isolation::{mount, unshare_mounts};
 use crate::processes::if_there;
 use libc::{MS_NODEV, MS_NOEXEC, MS_NOSUID, MS_RDONLY};
 use nix::mount::MsFlags;
@@ -43,7 +43,7 @@ fn mount_new(kind: &str, target: impl AsRef<Path>, flags: libc::c_ulong, options
 pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let Plan { arm, account, .. } = plan;
     let of_machine = MountTable::open()?;
-    own_mounts().context("a mount namespace")?;
+    unshare_mounts().context("a mount namespace")?;
     // Stop propagation, since a mount that arrived later would be writable.
     mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     umask(Mode::S_IWGRP | Mode::S_IWOTH);

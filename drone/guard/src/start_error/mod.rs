@@ -106,7 +106,7 @@ pub(crate) fn warn_of_mistake(arm: &Arm) {
 }
 
 /// Turns `EACCES` from an inaccessible `PATH` directory into "not found", as a shell would.
-pub(crate) fn as_a_shell(arm: &Arm, error: io::Error) -> io::Error {
+pub(crate) fn map_path_error(arm: &Arm, error: io::Error) -> io::Error {
     let is_missing = |name: &String| !name.contains('/') && program::find(arm, name).is_none();
     if error.raw_os_error() == Some(libc::EACCES) && arm.command.first().is_some_and(is_missing) {
         return io::Error::from_raw_os_error(libc::ENOENT);

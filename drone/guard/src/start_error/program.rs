@@ -78,7 +78,7 @@ pub(super) fn warning(arm: &Arm) -> Option<String> {
     }
     let script = arguments::script(&arm.command)?;
     if find_at(Path::new(script)).is_none() {
-        return Some(format!("{} does not exist ({})", shown(script), where_looked_up(arm, script)?));
+        return Some(format!("{} does not exist ({})", shown(script), lookup_hint(arm, script)?));
     }
     // Check only shell scripts, since other interpreters accept a BOM and CRLF.
     let head = if arguments::is_shell(name) { read_head(Path::new(script))? } else { return None };
@@ -144,7 +144,7 @@ fn why_missing(arm: &Arm, name: &str) -> Option<String> {
         );
     }
     if name.contains('/') {
-        return where_looked_up(arm, name);
+        return lookup_hint(arm, name);
     }
     if Path::new(name).is_file() {
         return Some(format!("a bare name is looked up only in the PATH; write ./{}", shown(name)));
@@ -167,7 +167,7 @@ fn path_in_code(arm: &Arm, relative: &str) -> Option<String> {
 }
 
 /// Explains why a path that exists for the user may be missing for a backend.
-fn where_looked_up(arm: &Arm, name: &str) -> Option<String> {
+fn lookup_hint(arm: &Arm, name: &str) -> Option<String> {
     if !is_backend(arm) {
         return None;
     }

@@ -195,7 +195,7 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
 
 /// The host directories and the network that a container is given.
 #[derive(Default)]
-pub(super) struct Shown<'a> {
+pub(super) struct HostMounts<'a> {
     pub(super) mount: Option<&'a Path>,
     pub(super) socket_dir: Option<&'a Path>,
     /// The container's link to the drone's router, with `--isolate-backends`.
@@ -208,7 +208,7 @@ pub(super) async fn container(
     owner: &Owner,
     spec: &BackendSpec,
     fields: &ContainerFields,
-    shown: Shown<'_>,
+    shown: HostMounts<'_>,
     dir: &Path,
     common: ContainerCreateBody,
 ) -> Result<String, CreateError> {
@@ -322,7 +322,7 @@ fn bind(source: &Path, target: &str) -> Result<Mount, CreateError> {
 }
 
 /// Builds the container's environment. Holdfast's variables override the user's, which override the image's.
-fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &Shown<'_>) -> Vec<String> {
+fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &HostMounts<'_>) -> Vec<String> {
     let mut env = fields.env.clone();
     if let Some((name, home)) = spec.home(FILES_TARGET) {
         env.entry(name).or_insert(home);
@@ -397,7 +397,7 @@ mod tests {
             "SESSION_BACKEND_ID=ba-1",
             "SESSION_BACKEND_KEY=room",
         ];
-        assert_eq!(environment(&spec, &fields, &Shown::default()), expected);
+        assert_eq!(environment(&spec, &fields, &HostMounts::default()), expected);
         let host = limited(&fields.limits, HostConfig::default());
         assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(50_000), None, Some(10_000_000)));
         assert_eq!(host.ulimits.unwrap()[0].soft, Some(7));
@@ -419,7 +419,7 @@ mod tests {
             code_dir: Some("/code".into()),
             ..spec
         };
-        let shown = Shown { socket_dir: Some(Path::new("/socket")), ..Shown::default() };
+        let shown = HostMounts { socket_dir: Some(Path::new("/socket")), ..HostMounts::default() };
         let mut ours = environment(&spec, &fields, &shown);
         assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");
         assert!(ours.contains(&"HOLDFAST_PROXY_SECRET=hunter2".to_owned()), "{ours:?}");

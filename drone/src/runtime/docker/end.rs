@@ -4,7 +4,7 @@ use super::engine::{Engine, is_not_found};
 use crate::runtime::leftovers::hunt_down;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::{InspectContainerOptions, RemoveContainerOptionsBuilder};
-use holdfast_guard::hunt::Remains;
+use holdfast_guard::hunt::Leftovers;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
 /// Kills a container's processes until none is left and its permit, if any, is gone. If no process was ever
 /// seen here, it continues for as long as the engine reports the container as running.
 async fn kill(engine: &Engine, id: &str, permit: Option<&Path>, seen: bool) {
-    let remains = Arc::new(Remains::new(id, permit.map(Path::to_owned)).with_seen(seen));
+    let remains = Arc::new(Leftovers::new(id, permit.map(Path::to_owned)).with_seen(seen));
     loop {
         let looked_at = Arc::clone(&remains);
         hunt_down(id, move || looked_at.look()).await;

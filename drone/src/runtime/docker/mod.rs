@@ -47,9 +47,9 @@ use super::command::{CommandStreams, RunningCommand};
 use super::evidence::note_container;
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
-use super::leftovers::{Family, end_left};
+use super::leftovers::{ChildRegistry, kill_leftovers};
 use super::proof::prove_end;
-use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
+use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_requested, tell};
 use super::{BackendSpec, Runtime, mount, permit};
 use crate::backend_socket::{Members, Reach};
 use crate::disk::data_dir::BackendsDir;
@@ -109,7 +109,7 @@ pub struct DockerRuntime {
     config: DockerConfig,
     owner: Owner,
     /// Reaps the watchdog that a killed guard leaves to this process.
-    family: Family,
+    family: ChildRegistry,
     stats_permits: Arc<Semaphore>,
     /// The backends that a task of this drone supervises.
     watched: Arc<Mutex<HashSet<String>>>,
@@ -164,13 +164,13 @@ impl DockerRuntime {
             engine: Engine::new(config.socket.clone()),
             config,
             owner,
-            family: Family::new()?,
+            family: ChildRegistry::new()?,
             stats_permits: Arc::new(Semaphore::new(stats::REQUESTS_MAX)),
             watched: Arc::default(),
             used_images: Arc::default(),
             accounts: AccountCache::default(),
         };
-        tokio::spawn(runtime.clone().look_after_engine());
+        tokio::spawn(runtime.clone().monitor_engine());
         if !runtime.dirs.has_unfinished()? {
             runtime.engine.usable().await?;
             if let Some(isolation) = &runtime.config.isolation {
@@ -181,7 +181,7 @@ impl DockerRuntime {
     }
 
     /// Connects to the engine, then periodically rechecks it and sweeps unguarded containers.
-    async fn look_after_engine(self) {
+    async fn monitor_engine(self) {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {
             // Prune in a separate task, since it can take minutes and must not delay the sweeps.
@@ -202,7 +202,7 @@ impl DockerRuntime {
         self.watched.lock().clone()
     }
 
-    fn watch_over(&self, backend: &str) -> Watched {
+    fn mark_watched(&self, backend: &str) -> Watched {
         self.watched.lock().insert(backend.to_owned());
         Watched { all: Arc::clone(&self.watched), backend: backend.to_owned() }
     }
@@ -214,7 +214,7 @@ impl DockerRuntime {
         observations: mpsc::Sender<Observation>,
     ) {
         let backend = spec.id.clone();
-        let watched = self.watch_over(&backend);
+        let watched = self.mark_watched(&backend);
         if let Err(e) = self.try_run(spec, &desired, &observations).await {
             warn!(backend, "not started: {e}");
             tell(&observations, Observation::Failed(e.to_string())).await;
@@ -239,8 +239,8 @@ impl DockerRuntime {
         let made = tokio::select! {
             made = self.make(&spec, docker, &dir, observations) => made,
             // Cancelling is safe: a partly created container cannot start once its permit is removed.
-            () = end_desired(desired.clone()) => Ok(None),
-            () = self.stand_in_for_guard(desired.clone(), observations) => Ok(None),
+            () = end_requested(desired.clone()) => Ok(None),
+            () = self.renew_while_creating(desired.clone(), observations) => Ok(None),
         };
         let MadeContainer { id: container, attached } = match made {
             Ok(Some(made)) => made,
@@ -268,7 +268,7 @@ impl DockerRuntime {
     }
 
     /// Keeps the key renewed during creation, for at most [`MAKE_MAX`], since a pull may outlast a lease.
-    async fn stand_in_for_guard(
+    async fn renew_while_creating(
         &self,
         desired: watch::Receiver<Desired>,
         observations: &mpsc::Sender<Observation>,
@@ -285,7 +285,7 @@ impl DockerRuntime {
         desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) {
-        let watched = self.watch_over(&id);
+        let watched = self.mark_watched(&id);
         let left = match link.hello.container.clone() {
             Some(target) => {
                 // The guard already has the initial desired state, so only changes are sent.
@@ -296,7 +296,7 @@ impl DockerRuntime {
             }
             None => {
                 warn!(backend = id, "killing an inherited process backend: this drone now runs containers");
-                let left = self.clone().end_all_left(id).await;
+                let left = self.clone().kill_all_leftovers(id).await;
                 tell(&observations, Observation::Lost).await;
                 left
             }
@@ -317,7 +317,7 @@ impl DockerRuntime {
     ) {
         let (mut held, is_running) = HeldContainer::new(&self.engine, container, permit);
         let watcher = Watcher { clock: self.clock, backend, observations };
-        let tell_use = stats::tell_use(
+        let report_usage = stats::report_usage(
             &self.engine,
             &self.stats_permits,
             (backend, container),
@@ -326,7 +326,7 @@ impl DockerRuntime {
         );
         let ended = tokio::select! {
             ended = watcher.watch(guard, desired, first, &mut held) => ended,
-            never = tell_use => match never {},
+            never = report_usage => match never {},
         };
         if ended.gone {
             return;
@@ -339,8 +339,8 @@ impl DockerRuntime {
     }
 
     /// Kills a backend's guard and then its containers, retrying until they are gone.
-    async fn end_all_left(self, id: String) -> Left {
-        end_left(self.dirs.clone(), id.clone()).await;
+    async fn kill_all_leftovers(self, id: String) -> Left {
+        kill_leftovers(self.dirs.clone(), id.clone()).await;
         let by_engine = async {
             while let Err(e) = prune::end_backend(&self, &id).await {
                 warn!(backend = id, "cannot remove the backend's container: {e}; trying again");
@@ -395,7 +395,7 @@ impl DockerRuntime {
         let common = create::common(&self.config, self.dirs.output_bytes_max());
         let socket = spec.create_socket(Reach::Container).await?;
         let attached = self.attach(spec).await?;
-        let shown = create::Shown {
+        let shown = create::HostMounts {
             mount: mount.as_deref(),
             socket_dir: socket.as_ref().map(|it| it.dir.as_path()),
             attached: attached.as_ref(),
@@ -512,8 +512,8 @@ impl Runtime for DockerRuntime {
         ))
     }
 
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        Box::pin(self.clone().end_all_left(id))
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        Box::pin(self.clone().kill_all_leftovers(id))
     }
 
     fn run(

@@ -21,7 +21,7 @@ const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const LIST_MAX: Duration = Duration::from_secs(30);
 /// Limit on containers that are killed or removed concurrently.
-const AT_A_TIME_MAX: usize = 8;
+const CONCURRENCY_MAX: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct OwnContainer {
@@ -85,7 +85,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     }
     // Skip backends that were supervised before or after the listing. The next sweep covers them.
     let watched_after = runtime.watched();
-    let seen: Vec<OwnContainer> = see_all(runtime, list)
+    let seen: Vec<OwnContainer> = describe_all(runtime, list)
         .await?
         .into_iter()
         .map(|seen| OwnContainer {
@@ -110,7 +110,8 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         .into_iter()
         .map(|(container, action)| carry_out(runtime, container, action))
         .collect();
-    let done: Vec<Result<(), EndError>> = stream::iter(ends).buffer_unordered(AT_A_TIME_MAX).collect().await;
+    let done: Vec<Result<(), EndError>> =
+        stream::iter(ends).buffer_unordered(CONCURRENCY_MAX).collect().await;
     done.into_iter().collect()
 }
 
@@ -147,7 +148,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     let is_left = |seen: &OwnContainer| {
         seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir))
     };
-    for container in see_all(runtime, list).await?.into_iter().filter(is_left) {
+    for container in describe_all(runtime, list).await?.into_iter().filter(is_left) {
         let permit = container.dir.as_deref().map(permit::path);
         end::end_and_remove(&runtime.engine, &container.id, permit.as_deref()).await?;
     }
@@ -155,7 +156,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
 }
 
 /// Describes this drone's containers in `list`. Reads their directories on a thread, as the disk may hang.
-async fn see_all(
+async fn describe_all(
     runtime: &DockerRuntime,
     list: Vec<ContainerSummary>,
 ) -> Result<Vec<OwnContainer>, EndError> {

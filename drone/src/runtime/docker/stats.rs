@@ -27,7 +27,7 @@ struct Counters {
 }
 
 /// Reports a container's resource usage periodically while it runs. Never returns.
-pub(super) async fn tell_use(
+pub(super) async fn report_usage(
     engine: &Engine,
     permits: &Semaphore,
     (backend, container): (&str, &str),

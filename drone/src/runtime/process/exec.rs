@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 const LEFT_BYTES_MAX: usize = 1 << 20;
 
 /// The descriptors of a command's streams.
-struct Ends {
+struct StreamFds {
     /// The command's ends of standard input, output and error, which the guard opens.
     theirs: [OwnedFd; 3],
     input: OwnedFd,
@@ -29,7 +29,7 @@ struct Ends {
     stderr: Option<OwnedFd>,
 }
 
-impl Ends {
+impl StreamFds {
     fn of_pipes() -> io::Result<Self> {
         let (their_input, input) = io::pipe()?;
         let (stdout, their_stdout) = io::pipe()?;
@@ -107,7 +107,7 @@ async fn prepare(
     dirs: BackendsDir,
     backend: String,
     request: &ExecRequest,
-) -> io::Result<(CommandLink, Ends)> {
+) -> io::Result<(CommandLink, StreamFds)> {
     let dir = spawn_blocking(move || dirs.open_dir(&backend)).await??;
     let mut guard = CommandLink::connect(&dir).await.map_err(|e| {
         io::Error::other(format!(
@@ -115,8 +115,8 @@ async fn prepare(
         ))
     })?;
     let ends = match request.terminal {
-        Some(size) => spawn_blocking(move || Ends::of_terminal(&dir, size)).await??,
-        None => Ends::of_pipes()?,
+        Some(size) => spawn_blocking(move || StreamFds::of_terminal(&dir, size)).await??,
+        None => StreamFds::of_pipes()?,
     };
     let ours = [request.stdin.then_some(&ends.input), Some(&ends.stdout), ends.stderr.as_ref()];
     let ours: Vec<_> = ours.into_iter().flatten().map(AsFd::as_fd).collect();
@@ -147,7 +147,7 @@ pub(super) async fn start(
 ) -> io::Result<RunningCommand> {
     let (mut guard, ends) = prepare(dirs, backend, &request).await.map_err(not_started)?;
     let ExecRequest { command, stdin, terminal, cwd, env, .. } = request;
-    let Ends { theirs, input, stdout, stderr } = ends;
+    let StreamFds { theirs, input, stdout, stderr } = ends;
     let terminal = terminal.map(|_| stdout.try_clone()).transpose()?;
     let streams = theirs.each_ref().map(AsRawFd::as_raw_fd);
     let request = CommandRequest { command, streams, is_terminal: terminal.is_some(), cwd, env };

@@ -4,7 +4,7 @@ use crate::disk::data_dir::BackendsDir;
 use crate::inherited::adopt::pidfd;
 use crate::runtime::evidence::note_init;
 use crate::runtime::guard_process::GuardProcess;
-use crate::runtime::leftovers::{Family, HUNT_INTERVAL, hunt_down, reap};
+use crate::runtime::leftovers::{ChildRegistry, HUNT_INTERVAL, hunt_down, reap};
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Left, Observation, ScanTarget};
 use holdfast_guard::Report;
@@ -47,7 +47,7 @@ impl Contained {
 
 pub(super) struct HeldProcesses<'a> {
     dirs: &'a BackendsDir,
-    family: &'a Family,
+    family: &'a ChildRegistry,
     backend: &'a str,
     contained: Contained,
     /// A pidfd that signals the main process's exit.
@@ -105,7 +105,12 @@ impl Held for HeldProcesses<'_> {
 }
 
 impl<'a> HeldProcesses<'a> {
-    pub(super) fn new(dirs: &'a BackendsDir, family: &'a Family, backend: &'a str, since: u64) -> Self {
+    pub(super) fn new(
+        dirs: &'a BackendsDir,
+        family: &'a ChildRegistry,
+        backend: &'a str,
+        since: u64,
+    ) -> Self {
         Self {
             dirs,
             family,
@@ -205,7 +210,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_init_without_a_handle_is_waited_for_by_its_number() {
-        let family = Family::new().unwrap();
+        let family = ChildRegistry::new().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let dirs = crate::disk::data_dir::DataDir::open(dir.path()).unwrap().backends();
         let mut init = std::process::Command::new("sleep").arg("300").spawn().unwrap();

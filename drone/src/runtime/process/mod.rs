@@ -14,10 +14,10 @@ pub(crate) use same_machine::SameMachine;
 use super::command::{CommandStreams, RunningCommand};
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
-use super::leftovers::{Family, end_left};
+use super::leftovers::{ChildRegistry, kill_leftovers};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
-use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
+use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_requested, tell};
 use super::{BackendSpec, ENV_CODE_DIR, Runtime};
 use crate::backend_socket::{Bound, ENV_SOCKET, Members, Reach, SOCKET_NAME};
 use crate::disk::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
@@ -67,7 +67,7 @@ struct Prepared {
 pub struct ProcessRuntime {
     clock: DroneClock,
     dirs: BackendsDir,
-    family: Family,
+    family: ChildRegistry,
     meter: Meter,
     /// The program to run as the guard. Tests override it, since their own binary is not a guard.
     pub guard_program: PathBuf,
@@ -100,7 +100,7 @@ impl ProcessRuntime {
             clock,
             dirs,
             guard_program: PathBuf::from(OWN_PROGRAM),
-            family: Family::new()?,
+            family: ChildRegistry::new()?,
             meter: Meter::new(),
             open_files: None,
             hidden: None,
@@ -296,7 +296,7 @@ impl ProcessRuntime {
         let prepared = tokio::select! {
             prepared = try_join(attached, prepared) => prepared,
             // Let termination interrupt the preparation, since the disk may hang.
-            () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
+            () = end_requested(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
         let start = |(attached, prepared): (Option<Attached>, Prepared)| {
@@ -342,10 +342,11 @@ impl ProcessRuntime {
         held.isolated_port = guard.isolated_port;
         let watcher = Watcher { clock: self.clock, backend, observations };
         let group = self.group(backend);
-        let tell_use = self.meter.tell_use((backend, &group), guard.process.handle().pid(), observations);
+        let report_usage =
+            self.meter.report_usage((backend, &group), guard.process.handle().pid(), observations);
         let ended = tokio::select! {
             ended = watcher.watch(guard, desired.clone(), first, &mut held) => ended,
-            never = tell_use => match never {},
+            never = report_usage => match never {},
         };
         if ended.gone {
             let was_ready = desired.borrow().ready;
@@ -386,12 +387,12 @@ impl Runtime for ProcessRuntime {
         Box::pin(exec::start(self.dirs.clone(), backend.to_owned(), request, streams))
     }
 
-    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
         let dirs = self.dirs.clone();
         let group = self.group(&id);
         lift_cpu_limit(&group);
         Box::pin(async move {
-            end_left(dirs.clone(), id.clone()).await;
+            kill_leftovers(dirs.clone(), id.clone()).await;
             remove_groups(&group);
             prove_end(&dirs, &id, false).await
         })

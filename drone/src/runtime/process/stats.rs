@@ -116,7 +116,7 @@ impl Meter {
     }
 
     /// Periodically reports the usage of a guard's descendants. `group` names their cgroup. Never returns.
-    pub(super) async fn tell_use(
+    pub(super) async fn report_usage(
         &self,
         (backend, group): (&str, &str),
         guard: i32,

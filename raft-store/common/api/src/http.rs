@@ -61,13 +61,13 @@ pub struct BackendStatusMessage {
     pub exit_error: Option<bool>,
     /// When the controllers recorded this status, in milliseconds of cluster time.
     pub time: u64,
-    /// Ours: the backend's exit code, or 128 + the signal number if a signal terminated it.
+    /// Extension: the backend's exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Ours: the signal that terminated the backend.
+    /// Extension: the signal that terminated the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Ours: why the backend was not started or did not become ready, in human-readable form.
+    /// Extension: why the backend was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -103,7 +103,7 @@ pub struct DroneState {
     pub last_heartbeat_age: i64,
     /// Number of backends that have not terminated.
     pub backend_count: u64,
-    /// Ours: when the drone's remaining backends are asked to terminate, in milliseconds of cluster time.
+    /// Extension: when the drone's remaining backends are asked to terminate, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
     /// The drone's name, version and controller.
@@ -182,7 +182,7 @@ pub struct LostRequest {
 pub struct DrainResult {
     /// Whether anything changed.
     pub updated: bool,
-    /// Ours: for a drain, the number of the drone's backends that have not terminated, plus its `unsaved_files`.
+    /// Extension: for a drain, the number of the drone's backends that have not terminated, plus its `unsaved_files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining: Option<u64>,
 }

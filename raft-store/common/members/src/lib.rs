@@ -9,7 +9,7 @@ pub use list::{HEALTHY_MS, MemberList, URLS_MAX};
 use holdfast_api::ControllerUrl;
 use holdfast_api::credentials::TLS_ONLY_HEADER;
 use holdfast_api::http::{CLUSTER_HEADER, LEADER_HEADER, MEMBERS_HEADER};
-use holdfast_resolver::http::look_ahead;
+use holdfast_resolver::http::prefetch_dns;
 use parking_lot::{Mutex, MutexGuard};
 use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
@@ -81,7 +81,7 @@ impl Members {
     pub fn prepare(&self, request: RequestBuilder, url: &str) -> RequestBuilder {
         let now_s = self.epoch.elapsed().as_secs();
         if self.look_ahead_due_s.fetch_max(now_s + 1, Ordering::Relaxed) <= now_s {
-            self.order().iter().for_each(|url| look_ahead(url));
+            self.order().iter().for_each(|url| prefetch_dns(url));
         }
         match self.list().token(url) {
             // `bearer_auth` marks the header as sensitive, so debug output omits it.
@@ -114,7 +114,7 @@ impl Members {
 
     /// Polls `url` in the background for membership changes, unless a recent response would have shown them.
     pub fn keep_fresh(&self, http: &Client, url: &str) {
-        if self.list().wants_news(self.now_ms()) {
+        if self.list().is_poll_due(self.now_ms()) {
             tokio::spawn(self.clone().poll(http.clone(), url.to_owned()));
         }
     }
@@ -140,7 +140,7 @@ impl Members {
         let listed = MemberListing::read(response).await?.members;
         let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();
         self.list().set_members(&url, version, &urls, urls.len() == listed.len());
-        self.order().iter().for_each(|url| look_ahead(url));
+        self.order().iter().for_each(|url| prefetch_dns(url));
         Some(())
     }
 }

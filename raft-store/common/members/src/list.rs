@@ -194,7 +194,7 @@ impl MemberList {
     }
 
     /// Returns whether it is time to poll for the membership version. Only one caller per period gets `true`.
-    pub(crate) fn wants_news(&mut self, now_ms: u64) -> bool {
+    pub(crate) fn is_poll_due(&mut self, now_ms: u64) -> bool {
         let wanted = self.news_at_ms.is_some_and(|at_ms| now_ms >= at_ms + NEWS_EVERY_MS);
         if wanted {
             self.news_at_ms = Some(now_ms);
@@ -468,10 +468,10 @@ mod tests {
     #[test]
     fn news_is_requested_once_and_only_while_no_response_brings_it() {
         let mut list = three();
-        assert!(!list.wants_news(10_000), "a gateway may drop the header");
+        assert!(!list.is_poll_due(10_000), "a gateway may drop the header");
         list.wants_members(0, 10_000);
         let due_ms = 10_000 + NEWS_EVERY_MS;
-        assert_eq!([due_ms - 1, due_ms, due_ms].map(|now_ms| list.wants_news(now_ms)), [false, true, false]);
+        assert_eq!([due_ms - 1, due_ms, due_ms].map(|now_ms| list.is_poll_due(now_ms)), [false, true, false]);
     }
 
     #[test]

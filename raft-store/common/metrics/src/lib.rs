@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 /// Timeout for one connection. Connections are served one at a time, so the next waits for it.
 const CONNECTION_MAX: Duration = Duration::from_secs(2);
 /// Pause after a failed accept, which indicates that file descriptors have run out.
-const ACCEPT_AGAIN: Duration = Duration::from_secs(1);
+const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A snapshot of a program's metrics and readiness.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Report {
 pub async fn serve<F: Future<Output = Report>>(listener: TcpListener, report: impl Fn() -> F) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_AGAIN).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         let service = service_fn(|request: Request<Incoming>| {

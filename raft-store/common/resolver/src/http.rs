@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Minimum time between two prefetches of the same name.
-const LOOK_AHEAD_EVERY: Duration = Duration::from_secs(30);
+const PREFETCH_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Cached;
 
@@ -34,9 +34,9 @@ fn name_in(url: &str) -> Option<String> {
 
 /// Looks up the name in a URL in the background, unless that was done in the last 30 s. Call it regularly for every URL that may
 /// be needed when the name server is down.
-pub fn look_ahead(url: &str) {
+pub fn prefetch_dns(url: &str) {
     if let Some(name) = name_in(url)
-        && SYSTEM.inspect(&name, |entry| entry.began.elapsed() >= LOOK_AHEAD_EVERY).unwrap_or(true)
+        && SYSTEM.inspect(&name, |entry| entry.began.elapsed() >= PREFETCH_INTERVAL).unwrap_or(true)
     {
         SYSTEM.refresh(&name);
     }

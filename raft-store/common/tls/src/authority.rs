@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 /// How far certificates are backdated, for machines whose clocks are behind.
-const VALID_BEFORE: Duration = Duration::from_secs(24 * 60 * 60);
+const BACKDATE_BY: Duration = Duration::from_secs(24 * 60 * 60);
 /// The `purpose` word in the name of a CA that is only for trying Holdfast out.
 const TRIAL: &str = "trial";
 
@@ -150,7 +150,7 @@ fn valid(mut params: CertificateParams, until: SystemTime) -> CertificateParams 
     let time = |at: SystemTime| {
         date_time_ymd(1970, 1, 1) + at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     };
-    params.not_before = time(SystemTime::now() - VALID_BEFORE);
+    params.not_before = time(SystemTime::now() - BACKDATE_BY);
     params.not_after = time(until);
     params
 }

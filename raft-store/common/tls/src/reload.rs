@@ -139,7 +139,7 @@ impl<T> Reloading<T> {
     }
 
     /// Implements [`Reload::reload`]. Returns the outcome to log, or `None` if nothing has changed.
-    fn read_again(&self, when: Reread) -> Option<Result<(), String>> {
+    fn try_reload(&self, when: Reread) -> Option<Result<(), String>> {
         let mut last = self.last.lock();
         let versions: Vec<_> = self.files.iter().map(version).collect();
         if last.versions == versions && last.error.is_none() && when == Reread::IfChanged {
@@ -161,7 +161,7 @@ impl<T> Reloading<T> {
 impl<T: Send + Sync> Reload for Reloading<T> {
     fn reload(&self, when: Reread) {
         let certificate = self.name().display();
-        match self.read_again(when) {
+        match self.try_reload(when) {
             None => {}
             Some(Ok(())) => {
                 tracing::info!(%certificate, "certificates were read again; connections from now on use them");
@@ -236,16 +236,16 @@ mod tests {
         std::fs::write(&file, "20").unwrap();
         for why in ["permission denied", "too many open files"] {
             *obstacle.lock() = Some(why);
-            assert!(value.read_again(Reread::IfChanged).unwrap().unwrap_err().contains(why));
-            assert_eq!((value.read_again(Reread::IfChanged), *value.current()), (None, 1));
+            assert!(value.try_reload(Reread::IfChanged).unwrap().unwrap_err().contains(why));
+            assert_eq!((value.try_reload(Reread::IfChanged), *value.current()), (None, 1));
             assert!(
-                value.read_again(Reread::Always).unwrap().is_err(),
+                value.try_reload(Reread::Always).unwrap().is_err(),
                 "SIGHUP always gets a line in the log"
             );
         }
         *obstacle.lock() = None;
-        assert_eq!((value.read_again(Reread::IfChanged), *value.current()), (Some(Ok(())), 20));
-        assert_eq!(value.read_again(Reread::IfChanged), None);
+        assert_eq!((value.try_reload(Reread::IfChanged), *value.current()), (Some(Ok(())), 20));
+        assert_eq!(value.try_reload(Reread::IfChanged), None);
     }
 
     #[test]

@@ -139,7 +139,7 @@ impl FilesCondition {
 
     /// Returns the condition without the fields that format levels below 4 cannot store.
     #[must_use]
-    pub fn as_released(&self) -> Self {
+    pub fn without_level_4_fields(&self) -> Self {
         Self {
             store: self.store.clone(),
             problem: self.problem.clone(),

@@ -62,7 +62,7 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     certificates::tell(&mut greeting, &MemberAddrs::default());
     let connected = |issued: &holdfast_tls::authority::Issued| {
         let certificate = CertificateDer::from(issued.der.clone());
-        endpoint.until_refuted(&hello, &greeting, Some(&certificate)).now_or_never()
+        endpoint.until_cert_rejected(&hello, &greeting, Some(&certificate)).now_or_never()
     };
     let in_force = |ids: [u64; 2]| {
         let nodes = ids.map(|id| (id, member(id))).into_iter().collect::<BTreeMap<_, _>>();

@@ -59,7 +59,7 @@ pub(crate) fn settle_unsaved_alarm(
     match cx.view().alarm_results(namespace, name, &unsaved, cx.now_ms)? {
         _ if saved_index >= Some(unsaved.index) => {}
         AlarmResults::Settled => {}
-        AlarmResults::Lost => set_again(cx, namespace, name, unsaved)?,
+        AlarmResults::Lost => reinstate_alarm(cx, namespace, name, unsaved)?,
         AlarmResults::InUse { .. } | AlarmResults::AtHome => return Ok(false),
     }
     put_unsaved_alarm(cx, namespace, name, None)?;
@@ -67,7 +67,12 @@ pub(crate) fn settle_unsaved_alarm(
 }
 
 /// Restores an alarm whose writes were lost. The alarm limits are skipped, since it was accepted before.
-fn set_again(cx: &mut Context, namespace: &str, name: &str, unsaved: UnsavedAlarm) -> Result<(), StateError> {
+fn reinstate_alarm(
+    cx: &mut Context,
+    namespace: &str,
+    name: &str,
+    unsaved: UnsavedAlarm,
+) -> Result<(), StateError> {
     let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
     let index = cx.at.index;
     let alarm = match cx.view().alarm(namespace, name)? {

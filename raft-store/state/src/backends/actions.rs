@@ -42,12 +42,12 @@ pub(crate) fn terminate(
     let Some(backend) = cx.view().backend(backend_id)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
     };
-    Ok(Outcome::Updated(ask_end(cx, backend_id, backend, kind, reason)?))
+    Ok(Outcome::Updated(request_termination(cx, backend_id, backend, kind, reason)?))
 }
 
 /// Requests a backend's termination, unless it has terminated. An earlier request that is at least as hard is
 /// repeated instead. Returns true if an action was queued, and false if a queued one suffices.
-pub(crate) fn ask_end(
+pub(crate) fn request_termination(
     cx: &mut Context,
     backend_id: &str,
     mut backend: BackendRecord,
@@ -58,7 +58,7 @@ pub(crate) fn ask_end(
         return Ok(false);
     }
     // Cancel a pending idle termination first, because the drone is free to ignore it.
-    take_back_idle_end(cx, &mut backend)?;
+    cancel_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));
     // Delay a soft termination so that proxies can drain. The time index `backend_ends` triggers it later.
@@ -83,7 +83,7 @@ pub(crate) fn ask_end(
 }
 
 /// Cancels a backend's idle termination, and returns true if there was one. The caller writes the record.
-pub(crate) fn take_back_idle_end(cx: &mut Context, backend: &mut BackendRecord) -> Result<bool, StateError> {
+pub(crate) fn cancel_idle_end(cx: &mut Context, backend: &mut BackendRecord) -> Result<bool, StateError> {
     if !std::mem::take(&mut backend.ends_as_idle) {
         return Ok(false);
     }

@@ -52,7 +52,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Calls `look` for every drone heard from since `since_ms`, and possibly for others. A drone that sends
     /// a heartbeat during the scan may be visited twice.
-    fn each_drone_heard(
+    fn each_recent_drone(
         &self,
         since_ms: u64,
         mut look: impl FnMut(i32, DroneRecord),

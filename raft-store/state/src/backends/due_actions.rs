@@ -63,11 +63,11 @@ pub impl<R: ReadState> View<R> {
                 PendingAction::Spawn { heartbeat_at_ms, lease, .. } => {
                     lease_from_ms.is_some()
                         && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
-                        && self.is_to_start(&record.backend_id, &backend)?
+                        && self.awaits_start(&record.backend_id, &backend)?
                 }
                 // A view is not a snapshot: another action may have replaced this one since the scan.
                 PendingAction::Terminate { .. } => {
-                    backend.terminate_action == Some((index, sub)) && is_end_for(&backend, &drone)
+                    backend.terminate_action == Some((index, sub)) && is_end_current(&backend, &drone)
                 }
             };
             if is_due {
@@ -81,7 +81,7 @@ pub impl<R: ReadState> View<R> {
 }
 
 /// Returns true if the terminate order may be sent. One for idleness goes only to the process that saw it.
-fn is_end_for(backend: &BackendRecord, drone: &DroneRecord) -> bool {
+fn is_end_current(backend: &BackendRecord, drone: &DroneRecord) -> bool {
     !backend.ends_as_idle
         || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
 }

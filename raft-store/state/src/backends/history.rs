@@ -28,7 +28,7 @@ impl BackendRecord {
     }
 
     /// Returns true if the backend exited or failed a check, and no operator, limit or lost drone ended it.
-    pub fn ended_unasked(&self) -> bool {
+    pub fn ended_by_itself(&self) -> bool {
         let is_swept = matches!(self.termination_asked, Some((_, TerminationReason::Swept)));
         match self.state() {
             BackendState::Terminated { reason, .. } => {
@@ -54,19 +54,19 @@ impl BackendRecord {
     }
 
     /// Returns true if the start succeeded: the backend became ready, or finished an alarm's work first.
-    pub fn has_worked(&self) -> bool {
+    pub fn start_succeeded(&self) -> bool {
         self.was_ready() || self.is_finished_job()
     }
 
     /// Returns true if the backend exited or failed a check, except for a clean exit after a good start.
     pub fn has_failed(&self) -> bool {
-        self.ended_unasked() && !(self.has_worked() && self.exited_cleanly())
+        self.ended_by_itself() && !(self.start_succeeded() && self.exited_cleanly())
     }
 
     /// Returns true if the backend exited or failed within [`CRASH_MS`], unless it finished an alarm's work.
     pub fn was_short_lived(&self) -> bool {
         let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
-        self.ended_unasked()
+        self.ended_by_itself()
             && !self.is_finished_job()
             && ended_at_ms.saturating_sub(self.scheduled_at_ms()) < CRASH_MS
     }
@@ -85,11 +85,11 @@ impl BackendRecord {
     /// Counts the key's consecutive backends, up to this one, that never became ready.
     pub fn never_ready(&self) -> u32 {
         let before = self.start.as_ref().map_or(0, |start| start.never_ready);
-        if self.has_worked() { 0 } else { before.saturating_add(u32::from(!self.was_cut_short())) }
+        if self.start_succeeded() { 0 } else { before.saturating_add(u32::from(!self.was_start_aborted())) }
     }
 
     /// Returns true if an operator, a time limit or a drone shutdown ended the backend before it was ready.
-    pub fn was_cut_short(&self) -> bool {
+    pub fn was_start_aborted(&self) -> bool {
         (self.termination_asked.is_some() || self.was_stopped_with_its_drone()) && !self.was_ready()
     }
 

@@ -35,7 +35,8 @@ pub use records::{
 };
 
 pub(crate) use actions::{
-    ack_actions, ask_end, delete_actions_of, queue_terminate, revoke_tokens, take_back_idle_end, terminate,
+    ack_actions, cancel_idle_end, delete_actions_of, queue_terminate, request_termination, revoke_tokens,
+    terminate,
 };
 pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
 pub(crate) use drone_reads::drone_of;

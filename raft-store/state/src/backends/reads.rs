@@ -56,14 +56,14 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a refusal if the free key is backing off at `now_ms` after failed starts.
-    fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
+    fn backoff_refusal(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(failed) = self.failed_start(key)? else { return Ok(None) };
         let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
-        Ok(failed.backs_off(&text(id.unwrap_or_default())?, now_ms))
+        Ok(failed.backoff_refusal(&text(id.unwrap_or_default())?, now_ms))
     }
 
     /// Returns true if the backend holds its key and is still `scheduled`.
-    fn is_to_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
+    fn awaits_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
         let key = self.key(&backend.key.namespace, &backend.key.name)?;
         let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)

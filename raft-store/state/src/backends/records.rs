@@ -170,14 +170,14 @@ impl BackendRecord {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
         }
-        let limits = [self.limits.lifetime_ends_at_ms, self.unused_until_ms()];
+        let limits = [self.limits.lifetime_ends_at_ms, self.plane_idle_end_ms()];
         let at_ms = limits.into_iter().flatten().min()?;
         (self.ends_as_idle || !self.is_ending()).then_some(at_ms)
     }
 
     /// Returns when a backend on a Plane drone reaches its idle limit, judged by proxies' keep-alives, since
     /// Plane sees no connections. Holdfast drones send activity notices instead (`drones/time_limits.rs`).
-    fn unused_until_ms(&self) -> Option<u64> {
+    fn plane_idle_end_ms(&self) -> Option<u64> {
         if self.drone.data_id.is_some() {
             return None;
         }
@@ -215,7 +215,7 @@ impl BackendRecord {
     }
 
     /// Returns a refusal if the key is still backing off after this backend's failed start.
-    pub fn backs_off(&self, id: &str, now_ms: u64) -> Option<Refusal> {
+    pub fn backoff_refusal(&self, id: &str, now_ms: u64) -> Option<Refusal> {
         let back_off_ms = back_off_ms(self.failed_starts.checked_sub(2)?);
         let (ended_at_ms, _) = self.history.last()?;
         let wait_ms = ended_at_ms.saturating_add(back_off_ms).checked_sub(now_ms).filter(|ms| *ms > 0)?;

@@ -120,7 +120,7 @@ pub(super) fn set_own(
         settings.review_after = Some(String::new());
     }
     put_tls_settings(cx, &settings);
-    change_pems(cx, name, &mut record, |pems| pems.own = pem)?;
+    bump_pems_revision(cx, name, &mut record, |pems| pems.own = pem)?;
     put_tls_name(cx, name, record)?;
     Ok(true)
 }
@@ -212,7 +212,7 @@ pub(super) fn put_tls_name(cx: &mut Context, name: &str, mut record: TlsName) ->
     if is_retired != record.retired_at_ms.is_some() {
         record.retired_at_ms = is_retired.then_some(now_ms);
         if record.revision > 0 {
-            change_pems(cx, name, &mut record, |_| ())?;
+            bump_pems_revision(cx, name, &mut record, |_| ())?;
         }
     }
     let old = cx.view().tls_name(name)?;
@@ -247,7 +247,7 @@ fn forget_tls_name(cx: &mut Context, name: &str, revision: u64) -> Result<(), St
 }
 
 /// Changes the name's certificates under a new revision, which proxies follow. The caller stores `record`.
-pub(super) fn change_pems(
+pub(super) fn bump_pems_revision(
     cx: &mut Context,
     name: &str,
     record: &mut TlsName,

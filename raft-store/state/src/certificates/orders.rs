@@ -5,7 +5,7 @@ use super::limits::{
     CERTIFICATES_PER_WEEK_MAX, FAILED_ORDERS_PER_HOUR_MAX, NAMESPACE_ORDERS_PER_HOUR_MAX,
     NAMESPACE_SUBDOMAINS_PER_WEEK_MAX, ORDER_LEASE_MS, PEM_BYTES_MAX, TLS_WAIT_MS_MAX,
 };
-use super::names::{change_pems, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
+use super::names::{bump_pems_revision, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
 use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
 use crate::entry::{Context, Outcome};
@@ -20,7 +20,7 @@ const AFTER_SETBACK: Backoff = Backoff::from_ms(5_000, 5 * 60_000);
 /// After this many failures other than the CA's refusals (about a day's worth), a name is tried hourly.
 const FREQUENT_SETBACKS_MAX: u32 = 300;
 /// The back-off after a name did not resolve to the proxies. It is short, because the CA was not contacted.
-const AFTER_PRECHECK: Backoff = Backoff::from_ms(5_000, 20_000);
+const PRECHECK_BACKOFF: Backoff = Backoff::from_ms(5_000, 20_000);
 /// After this many failed DNS prechecks (about a day's worth), they run only every [`RARE_PRECHECK_MS`].
 const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
 const RARE_PRECHECK_MS: u64 = 120_000;
@@ -104,7 +104,7 @@ impl OrderProgress {
             self.setbacks = self.setbacks.saturating_add(1);
             match (has_own_pace(failure.kind), self.setbacks) {
                 (true, ..=FREQUENT_PRECHECKS_MAX) => {
-                    AFTER_PRECHECK.pause(self.setbacks - 1).as_millis() as u64
+                    PRECHECK_BACKOFF.pause(self.setbacks - 1).as_millis() as u64
                 }
                 (true, _) => RARE_PRECHECK_MS,
                 (false, ..=FREQUENT_SETBACKS_MAX) => {
@@ -176,7 +176,7 @@ pub(super) fn order_step(
         OrderStep::Issued { ref chain, validity, renew_at_ms, next_check_ms } => {
             let Some(order) = record.progress.order.take() else { return Ok(Outcome::Updated(false)) };
             let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
-            change_pems(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
+            bump_pems_revision(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
             let directory = record.progress.directory.clone();
             // Count a certificate towards the weekly limit only while valid: one-day ones need seven a week.
             let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);

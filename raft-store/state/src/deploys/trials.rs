@@ -66,13 +66,13 @@ pub(crate) fn judge_trial(
         return Ok(());
     };
     // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
-    let has_failed = backend.has_failed() || (backend.ended_unasked() && is_kept(cx, &backend.key)?);
+    let has_failed = backend.has_failed() || (backend.ended_by_itself() && is_kept(cx, &backend.key)?);
     // Reaching the lifetime limit is a success, unless interrupted: on a lost drone it may have died earlier.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
     // A clean exit is no success if the template has kept keys, since their backends must keep running.
     let is_done = backend.exited_cleanly() && cx.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
-    if !has_failed && backend.has_worked() && (is_done || has_outlived) {
+    if !has_failed && backend.start_succeeded() && (is_done || has_outlived) {
         return close_trial(cx, name, VersionState::Released);
     }
     if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {

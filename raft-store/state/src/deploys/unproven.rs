@@ -14,7 +14,7 @@ pub(crate) fn judge_unproven(cx: &mut Context, id: &str, backend: &BackendRecord
     let view = cx.view();
     let Some(stored) = view.template_version(&from.name, from.version)? else { return Ok(()) };
     let unproven = match stored.unproven {
-        Some(_) if backend.has_worked() => None,
+        Some(_) if backend.start_succeeded() => None,
         Some(Unproven::Untried)
             if backend.has_failed()
                 && !view.lacked_files(backend, &view.known_drone(backend.drone.id)?)? =>

@@ -9,7 +9,7 @@ use crate::deploys::{judge_first_start, judge_trial, judge_unproven};
 use crate::entry::{Context, PlatformState, SPAWN_SUB};
 use crate::files::count_code_backend;
 use crate::kept::{KeptReads, schedule_restart};
-use crate::starts::start_has_worked;
+use crate::starts::record_start_success;
 use holdfast_keys::{BackendLease, KeyRecord, Platform};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
@@ -32,7 +32,7 @@ impl Platform for PlatformState {
 
     fn key_freed(cx: &mut Context, namespace: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
         prepare_next_start(cx, namespace, name, key, None)?;
-        key.backend_id().map_or(Ok(()), |id| end_lost(cx, id, name, key))
+        key.backend_id().map_or(Ok(()), |id| mark_lost(cx, id, name, key))
     }
 }
 
@@ -56,7 +56,7 @@ pub(super) fn prepare_next_start(
 }
 
 /// Marks a backend as lost after its key was freed without a report, and queues an order to kill it.
-fn end_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
+fn mark_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
     let mut backend = cx.view().known_backend(id)?;
     ensure(backend.token == key.token, || {
         format!("key {name:?} has token {} and its backend {}", key.token, backend.token)
@@ -93,7 +93,7 @@ pub(super) fn record_state(
     backend.history.push((cx.now_ms, state));
     let has_become_ready = !was_ready && backend.was_ready();
     if has_become_ready {
-        start_has_worked(cx, backend)?;
+        record_start_success(cx, backend)?;
     }
     if has_become_ready || status == BackendStatus::Terminated {
         judge_first_start(cx, id, backend)?;

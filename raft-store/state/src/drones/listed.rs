@@ -5,8 +5,8 @@ use super::limits::DIGESTED_BACKENDS_MAX;
 use super::reports::release_key_of;
 use crate::backends::{
     ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, PendingAction, Presence, SpawnTarget,
-    actions_changed, backend_changed, delete_action, delete_actions_of, drone_of_session, mark_leaving,
-    put_action, put_backend, put_drone, queue_terminate, take_back_idle_end,
+    actions_changed, backend_changed, cancel_idle_end, delete_action, delete_actions_of, drone_of_session,
+    mark_leaving, put_action, put_backend, put_drone, queue_terminate,
 };
 use crate::entry::{Context, Outcome, SPAWN_SUB};
 use crate::files::CodeReads;
@@ -38,7 +38,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         };
         let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
         // Cancel an idle termination first, because the drone is free to ignore it.
-        if is_leaving && take_back_idle_end(cx, &mut backend)? {
+        if is_leaving && cancel_idle_end(cx, &mut backend)? {
             put_backend(cx, id, &mut backend);
         }
         let kill = is_leaving.then_some((TerminationKind::Hard, TerminationReason::KeyExpired));
@@ -83,7 +83,7 @@ fn handle_absent(
     let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
     // A drone that was downgraded to an older release would apply the default ttl, not the key's own.
     let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
-    if is_same_disk && knows_lease && spawn_again(cx, drone_id, drone, id, &backend)? {
+    if is_same_disk && knows_lease && redirect_spawn(cx, drone_id, drone, id, &backend)? {
         return Ok(());
     }
     mark_leaving(cx, id, &mut backend)?;
@@ -102,7 +102,7 @@ fn handle_absent(
 }
 
 /// Redirects an undelivered spawn to the drone's current incarnation. Returns false if it cannot be sent.
-fn spawn_again(
+fn redirect_spawn(
     cx: &mut Context,
     drone_id: i32,
     drone: &DroneRecord,
@@ -126,7 +126,7 @@ fn spawn_again(
     }
     // Use the deadline of `due_actions`, so that no connect finds a backend whose spawn is never sent.
     let is_late = cx.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
-    if backend.termination_asked.is_some() || is_late || !cx.view().is_to_start(id, backend)? {
+    if backend.termination_asked.is_some() || is_late || !cx.view().awaits_start(id, backend)? {
         return Ok(false);
     }
     *target = SpawnTarget::Incarnation(drone.incarnation.clone());

@@ -171,7 +171,7 @@ fn may_repeat(
     Ok(same_address
         && soft_at_ms > cx.now_ms.saturating_add(lease.renew_ms)
         && backend.termination_asked.is_none()
-        && cx.view().is_to_start(&record.backend_id, backend)?)
+        && cx.view().awaits_start(&record.backend_id, backend)?)
 }
 
 pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Result<Outcome, StateError> {

@@ -15,8 +15,8 @@ use super::commands::ActivityReport;
 use super::limits::{DRAIN_ENDS_PER_ENTRY_MAX, DRAINS_PER_ENTRY_MAX, ENDS_PER_ENTRY_MAX};
 use crate::alarms::is_awake_for_alarm;
 use crate::backends::{
-    ActivityRecord, BackendReads, DroneReads, ask_end, backend_changed, drone_of, put_backend,
-    queue_terminate, take_back_idle_end,
+    ActivityRecord, BackendReads, DroneReads, backend_changed, cancel_idle_end, drone_of, put_backend,
+    queue_terminate, request_termination,
 };
 use crate::entry::{Context, Outcome};
 use holdfast_tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
@@ -33,7 +33,7 @@ pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateErro
     for (entry, _) in cx.txn.scan(Table::BackendEnds, &[], Some(&until), ENDS_PER_ENTRY_MAX)? {
         let id = name_of(Table::BackendEnds, &entry)?;
         let backend = cx.view().known_backend(&id)?;
-        ask_end(cx, &id, backend, KIND, REASON)?;
+        request_termination(cx, &id, backend, KIND, REASON)?;
     }
     end_drained(cx, &until)?;
     Ok(Outcome::Done)
@@ -49,7 +49,7 @@ fn end_drained(cx: &mut Context, until: &[u8]) -> Result<(), StateError> {
         let backends = cx.view().drone_backends(drone_id, after, room)?;
         for (id, _) in &backends {
             let backend = cx.view().known_backend(id)?;
-            ask_end(cx, id, backend, KIND, REASON)?;
+            request_termination(cx, id, backend, KIND, REASON)?;
         }
         match backends.last() {
             Some((reached, _)) if backends.len() == room => {
@@ -75,7 +75,7 @@ pub(crate) fn record_activity(
         return Ok(Outcome::Idle(idle));
     }
     for item in items {
-        if let Some(due_in_ms) = activity_of_one(cx, drone_id, incarnation, activity_id, item)? {
+        if let Some(due_in_ms) = apply_activity(cx, drone_id, incarnation, activity_id, item)? {
             idle.push((item.backend_id.clone(), due_in_ms));
         }
     }
@@ -83,7 +83,7 @@ pub(crate) fn record_activity(
 }
 
 /// Records a backend's activity, and ends it if idle for too long. Otherwise returns the milliseconds left.
-fn activity_of_one(
+fn apply_activity(
     cx: &mut Context,
     drone_id: i32,
     incarnation: &str,
@@ -100,7 +100,7 @@ fn activity_of_one(
     {
         return Ok(None);
     }
-    let was_ending = take_back_idle_end(cx, &mut backend)?;
+    let was_ending = cancel_idle_end(cx, &mut backend)?;
     // Idle time counts only from when the backend became ready.
     let ready_at_ms = backend.ready_at_ms().unwrap_or(cx.now_ms);
     let kept_alive_at_ms = backend.activity.as_ref().and_then(|known| known.kept_alive_at_ms);

@@ -17,7 +17,7 @@ pub enum Wakeup {
     },
     /// There are new events in `key_events`.
     KeyEvents,
-    /// Keys were renewed. Sent only while someone watches ([`holdfast_tables::Txn::tell_renewals`]).
+    /// Keys were renewed. Sent only while someone watches ([`holdfast_tables::Txn::emit_renewals`]).
     Renewed(Renewal),
     /// The drone has a newer session.
     Session {

@@ -8,7 +8,7 @@ use super::limits::ACCEPTED_LOSS_MS;
 use super::moves::{adopt, move_files};
 use super::reads::FileReads;
 use super::reserve::reserve_key;
-use super::stores::{await_again, note_if_late, own_store};
+use super::stores::{note_if_late, own_store, repeat_take_over};
 use super::writes::put_store;
 use crate::entry::{Context, Outcome};
 use holdfast_tables::StateError;
@@ -62,7 +62,7 @@ pub(crate) fn apply_files(
     let store = cx.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
     match (action, store) {
         (FilesAction::Own { awaited }, None) => own_store(cx, url, *epoch, awaited),
-        (FilesAction::Own { awaited }, Some(store)) => await_again(cx, url, store, awaited),
+        (FilesAction::Own { awaited }, Some(store)) => repeat_take_over(cx, url, store, awaited),
         (FilesAction::Reserve { key }, _) => reserve_key(cx, url, key),
         (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
         (FilesAction::Listed { data_id }, Some(mut store)) => {

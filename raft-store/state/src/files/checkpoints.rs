@@ -10,8 +10,8 @@ use super::changes::{OnChange, change_files};
 use super::commands::CheckpointAction;
 use super::copies::{is_built_in, require_save};
 use super::copy_reads::CopyReads;
-use super::history::{is_reserved, time_of_day_ms};
-use super::last_saves::{head_to_keep, spared_saves};
+use super::history::{is_reserved, leader_wall_ms};
+use super::last_saves::{exempt_saves, head_to_keep};
 use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
@@ -122,7 +122,7 @@ pub(super) fn apply_checkpoint(
             return being_replaced();
         }
         CheckpointAction::KeepHead => {
-            keep_head(&mut record, store.epoch, time_of_day_ms(cx)?, &spared_saves(cx, key)?)
+            keep_head(&mut record, store.epoch, leader_wall_ms(cx)?, &exempt_saves(cx, key)?)
         }
         CheckpointAction::Forget(name) => {
             if record.checkpoints.saves.remove(name).is_some() {

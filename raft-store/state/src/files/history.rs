@@ -1,6 +1,6 @@
 //! Updates a key's checkpoints after a change to its files.
 
-use super::last_saves::spared_saves;
+use super::last_saves::exempt_saves;
 use super::limits::ASKED_SAVE_KEPT_MS;
 use super::records::{RESERVED_BY, TENANTS_PROGRAM};
 use crate::backends::BackendReads;
@@ -14,7 +14,7 @@ use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, Save
 use holdfast_types::time::{ClusterTime, WallTime};
 
 /// Returns the leader's wall-clock time, by which saves are dated. Cluster time lags behind it.
-pub(super) fn time_of_day_ms(cx: &Context) -> Result<u64, StateError> {
+pub(super) fn leader_wall_ms(cx: &Context) -> Result<u64, StateError> {
     let now = cx.view().wall_clock()?.leaders_time(ClusterTime::from_ms(cx.now_ms));
     Ok(now.map_or(cx.now_ms, WallTime::wall_ms))
 }
@@ -41,8 +41,8 @@ pub(super) fn update_checkpoints(
     }
     let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
     if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
-        let oldest_ms = time_of_day_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
-        let mut needed = spared_saves(cx, key)?;
+        let oldest_ms = leader_wall_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
+        let mut needed = exempt_saves(cx, key)?;
         needed.extend(record.head_id());
         let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || needed.contains(&save.id);
         record.checkpoints.saves.retain(|name, save| !is_unnamed(name, save) || is_kept(save));

@@ -67,7 +67,7 @@ pub(super) fn keep_undo_point(
 }
 
 /// Returns the unnamed checkpoints that are exempt from the limits on age and number.
-pub(super) fn spared_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
+pub(super) fn exempt_saves(cx: &Context, key: &KeyConfig) -> Result<Vec<SaveId>, StateError> {
     Ok(last_saves(cx, key)?.into_iter().chain(lasting_undo_point(cx, key)?).collect())
 }
 

@@ -53,7 +53,7 @@ pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
 }
 
 /// Handles a repeated take-over of a store: waits for newly known drones, and gives up those that are gone.
-pub(super) fn await_again(
+pub(super) fn repeat_take_over(
     cx: &mut Context,
     url: &str,
     mut store: FilesStoreRecord,

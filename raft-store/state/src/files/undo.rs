@@ -164,7 +164,7 @@ pub(crate) fn undo_for(
 
 /// Creates an undo for a backend that opened fully saved files, unless its template version had them last.
 /// `before` and `record` are the files record before and after the open.
-pub(super) fn guard_first_start(
+pub(super) fn create_undo(
     cx: &mut Context,
     key: &KeyConfig,
     backend_id: String,

@@ -2,7 +2,7 @@
 
 use super::last_saves::keep_last_save;
 use super::records::Undo;
-use super::undo::{UndoReads, delete_undo, guard_first_start};
+use super::undo::{UndoReads, create_undo, delete_undo};
 use crate::backends::{BackendReads, BackendTemplate};
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, KeyVersions, VersionPeriod, change_key_versions};
@@ -30,7 +30,7 @@ pub(super) fn update_versions(
             let Some(from) = backend.template else { return Ok(()) };
             // Create no undo if the backend continues an unsaved working copy: it would discard those writes.
             if !continues {
-                guard_first_start(cx, key, id, &from, before, record)?;
+                create_undo(cx, key, id, &from, before, record)?;
             }
             keep_last_save(cx, key, &from, record)?;
             begin_period(cx, key, &from, record)

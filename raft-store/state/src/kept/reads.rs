@@ -12,7 +12,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns up to `limit` kept or suspended keys after the [`holdfast_tables::row_keys::pair`] `after`.
-    fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
+    fn keys_with_rules(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
         let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
         rows.into_iter()
             .map(|(key, rules)| {
@@ -26,7 +26,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns the templates that have keys waiting in `queue`.
-    fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
+    fn queued_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
         let (mut found, mut start) = (Vec::new(), Vec::new());
         while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {
             let (template, _) = split_due_start(&entry)?;
@@ -38,7 +38,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Counts, up to `limit`, the free and unsuspended keys that an operator keeps with `template`. Keys that
     /// wait for the template's next version do not count.
-    fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
+    fn count_queued_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
         let end = queue_end(self, template)?;
         Ok(self.0.scan(Table::DueStarts, &row_keys::pair(template, ""), Some(&end), limit)?.len())
     }

@@ -7,8 +7,7 @@ use super::limits::KEY_RULES_MAX;
 use super::reads::KeptReads;
 use super::records::{Due, Keep, KeyRules, StartQueue};
 use crate::backends::{
-    BackendReads, BackendRecord, START_FAILS_MS, back_off_ms, backend_changed, put_backend,
-    take_back_idle_end,
+    BackendReads, BackendRecord, START_FAILS_MS, back_off_ms, backend_changed, cancel_idle_end, put_backend,
 };
 use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use crate::templates::{TemplateReads, put_counts};
@@ -101,7 +100,7 @@ pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Res
         && backend.limits.max_idle_seconds.take().is_some()
     {
         backend.activity = None;
-        take_back_idle_end(cx, &mut backend)?;
+        cancel_idle_end(cx, &mut backend)?;
         put_backend(cx, id, &mut backend);
         backend_changed(cx, id);
     }

@@ -44,7 +44,7 @@ pub(crate) fn acquire_for_backend(
             return refused(Refusal::Kept);
         }
         if failed.is_some()
-            && let Some(refusal) = cx.view().backs_off(key, cx.now_ms)?
+            && let Some(refusal) = cx.view().backoff_refusal(key, cx.now_ms)?
         {
             return refused(refusal);
         }
@@ -78,7 +78,7 @@ pub(crate) fn acquire_for_backend(
         need.code_store = cx.view().code_store(launch)?;
         let wanted =
             Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand: &demand };
-        if let Some(refusal) = cx.view().need_files(key, &mut need, wanted, cx.now_ms)? {
+        if let Some(refusal) = cx.view().add_files_need(key, &mut need, wanted, cx.now_ms)? {
             return refused(refusal);
         }
         Some(need)

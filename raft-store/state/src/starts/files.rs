@@ -57,7 +57,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a refusal if a failed start has opened the key's files and has not been undone yet.
-    fn held_back_by_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
+    fn undo_refusal(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let opened =
             self.undo_subject(key, &undo)?.filter(|(_, record)| record.generation == undo.generation);
@@ -85,7 +85,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Adds the requirements of the key's files to `need`. Returns [`Refusal::FilesUnavailable`] if no drone
     /// can get them, and [`Refusal::FilesNotAsked`] if the backend would run without them.
-    fn need_files(
+    fn add_files_need(
         &self,
         key: &KeyConfig,
         need: &mut Need,
@@ -130,7 +130,7 @@ pub impl<R: ReadState> View<R> {
                 `holdfast cluster status`";
             return Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief: false }));
         }
-        if let Some(refusal) = held_back_by_deploy(self, key, &record, need, now_ms)? {
+        if let Some(refusal) = deploy_refusal(self, key, &record, need, now_ms)? {
             return Ok(Some(refusal));
         }
         let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
@@ -198,7 +198,7 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
 
 /// Returns a refusal if a change of template version must wait for a save or an undo of the key's files. If a
 /// trial's refusal is not `is_brief`, the proposer starts the current version instead.
-fn held_back_by_deploy(
+fn deploy_refusal(
     view: &View<impl ReadState>,
     key: &KeyConfig,
     record: &FilesRecord,
@@ -208,7 +208,7 @@ fn held_back_by_deploy(
     if view.format_level()? < FORMAT_LEVEL_UNDO {
         return Ok(None);
     }
-    if let Some(refusal) = view.held_back_by_undo(key, now_ms)? {
+    if let Some(refusal) = view.undo_refusal(key, now_ms)? {
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {

@@ -18,5 +18,5 @@ pub use ranks::{FilesNeed, Need, NeedReads, Rank};
 pub use version::{ChoiceKind, VersionChoice, VersionChoiceReads};
 
 pub(crate) use acquire::acquire_for_backend;
-pub(crate) use placement::{record_condition, start_has_worked};
+pub(crate) use placement::{record_condition, record_start_success};
 pub(crate) use template::start_template;

@@ -39,7 +39,7 @@ pub(super) fn choose_drone(
 }
 
 /// Once `backend` is ready, demotes the drones where its key just failed, and lifts its own drone's demotion.
-pub(crate) fn start_has_worked(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
+pub(crate) fn record_start_success(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;
     let workload = &start.workload;

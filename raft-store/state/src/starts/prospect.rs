@@ -84,7 +84,9 @@ pub impl<R: ReadState> View<R> {
         let refusal = match rules.keep {
             _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
             None if *by == Starter::Leader => Some(Refusal::NotKept),
-            None if has_failed_with(self, key, name, &template, now_ms)? => self.backs_off(key, now_ms)?,
+            None if has_failed_with(self, key, name, &template, now_ms)? => {
+                self.backoff_refusal(key, now_ms)?
+            }
             None => None,
             Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
             Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {

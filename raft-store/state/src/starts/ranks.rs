@@ -16,7 +16,7 @@ const FAILURES_BEFORE_UNWELL: u32 = 3;
 pub struct Need {
     pub namespace: String,
     pub start: StartRecord,
-    /// The requirements of the key's files, set by `StartFilesReads::need_files`.
+    /// The requirements of the key's files, set by `StartFilesReads::add_files_need`.
     pub files: Option<FilesNeed>,
     /// The backend will run a template version that is on trial, and that has not worked for this key yet.
     pub is_trial: bool,
@@ -107,9 +107,9 @@ impl Need {
             let is_same = last.template_version() == version
                 && then.is_some_and(|then| then.workload == start.workload);
             start.crashes = if is_same { last.crashes(u64::MAX) } else { 0 };
-            if last.was_cut_short() {
+            if last.was_start_aborted() {
                 start.cut_short_on = Some(last.drone.id);
-            } else if !last.has_worked() || (last.has_failed() && last.was_short_lived()) {
+            } else if !last.start_succeeded() || (last.has_failed() && last.was_short_lived()) {
                 start.failed_on = with_latest(then.map(|then| &then.failed_on), last.drone.id);
                 if is_same && !last.was_ready() {
                     start.suspects = with_latest(then.map(|then| &then.suspects), last.drone.id);

@@ -117,6 +117,6 @@ pub(crate) fn was_failing(last: &BackendRecord, trial_version: u64) -> bool {
         last.start.as_ref().is_none_or(|start| !start.is_evidence)
     } else {
         last.has_failed()
-            || last.start.as_ref().is_some_and(|start| !last.has_worked() && start.never_ready > 0)
+            || last.start.as_ref().is_some_and(|start| !last.start_succeeded() && start.never_ready > 0)
     }
 }

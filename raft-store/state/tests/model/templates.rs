@@ -182,7 +182,7 @@ pub fn expect(outcome: &Outcome, expected: &Outcome) -> Result<(), String> {
 /// After the longest back-off, the leader finds exactly the kept keys that are free and not suspended.
 pub fn invariant_13_free_kept_keys_are_due(sim: &Sim) -> Result<(), String> {
     let (view, mut due) = (sim.replica.view(), BTreeSet::new());
-    for name in view.awaited_templates(StartQueue::Kept).unwrap() {
+    for name in view.queued_templates(StartQueue::Kept).unwrap() {
         let version = view.template(&name).unwrap().unwrap().version;
         let keys = view
             .due_keys(StartQueue::Kept, &name, version, sim.now_ms() + BACK_OFF_MS_MAX, usize::MAX)

@@ -148,7 +148,7 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
         let files = request.files();
         let wanted =
             Wanted { cluster: &request.cluster, pool: "", labels: &labels, files: files.as_ref(), demand };
-        view.need_files(&key, &mut need, wanted, now_ms)
+        view.add_files_need(&key, &mut need, wanted, now_ms)
     });
     if refusal.expect("the state can be read").is_some() {
         return Vec::new();

@@ -7,7 +7,7 @@ use crate::runtime::{SimRuntime, boot_ms, now_ns};
 use crate::world::Formation;
 use bytes::Bytes;
 use holdfast_raft_store::simulated::{
-    RoleChanges, TICK_AFTER_MS, change_jointly, due_ends, has_answered, leads_with_quorum, next_of,
+    RoleChanges, TICK_AFTER_MS, change_jointly, due_time_limits, has_answered, leads_with_quorum, next_of,
 };
 use holdfast_state::cluster::FormCluster;
 use holdfast_state::log::{Command, Proposal, SweepReads};
@@ -92,7 +92,7 @@ pub async fn lead(
             let sweep = if sweeps { view.due_sweep(now_ms)? } else { None };
             // Production also ticks without keys, to date outages for restores. Those never meet here.
             let tick = (quiet_ms >= TICK_AFTER_MS && view.progress()?.keys_held > 0).then_some(Command::Tick);
-            Ok::<_, StateError>((tick, sweep, due_ends(view, now_ms)?))
+            Ok::<_, StateError>((tick, sweep, due_time_limits(view, now_ms)?))
         });
         let (tick, sweep, ends) = due.expect("the state can be read");
         write_if_any(&controller, tick).await;

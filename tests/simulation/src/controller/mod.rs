@@ -18,7 +18,7 @@ pub use files::{
     settle_alarms,
 };
 pub use leader::{confirm_reads, propose, read, submit};
-pub use starts::{keep_keys, start_if_free};
+pub use starts::{run_start_loop, start_if_free};
 pub use waits::wait_for_key;
 
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};

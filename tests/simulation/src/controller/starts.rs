@@ -28,7 +28,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
 /// Rings alarms, starts kept keys, and releases versions that have passed their trials, while this member leads.
-pub async fn keep_keys(controller: Arc<Controller>) {
+pub async fn run_start_loop(controller: Arc<Controller>) {
     let mut passes = StartLoop::default();
     loop {
         if !controller.leads() {

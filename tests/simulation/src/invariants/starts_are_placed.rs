@@ -30,7 +30,7 @@ impl Choice<'_> {
     /// The drone of the key's last backend, if that neither became ready nor finished its job.
     pub(super) fn failed_drone(&self) -> Option<i32> {
         let (_, last) = View(self.rows).last_backend(self.key).expect("the state can be read")?;
-        (!last.has_worked()).then_some(last.drone.id)
+        (!last.start_succeeded()).then_some(last.drone.id)
     }
 
     /// The drones that are eligible and present, report no problem, and cannot be full.
@@ -41,7 +41,7 @@ impl Choice<'_> {
         let demand = demand.with_own_ttl(self.own_ttl_ms);
         // A start that was cut short is less of a sign than the failures for which a drone is demoted.
         let last = View(self.rows).last_backend(self.key).expect("the state can be read");
-        let avoids_demoted = last.is_some_and(|(_, last)| last.was_cut_short());
+        let avoids_demoted = last.is_some_and(|(_, last)| last.was_start_aborted());
         let has_files = FILES_KEYS.contains(&self.key.name.as_str()) || self.key.name == ALARM_FILES_KEY;
         let format =
             View(self.rows).files(self.key).expect("the state can be read").unwrap_or_default().format;
@@ -129,7 +129,7 @@ pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> C
         return Err(format!("{} exceeds the memory of drone {drone_id}: {scheduling:?}", backend.key.name));
     }
     let previous = start.previous.as_ref().and_then(|id| view.backend(id).expect("the state can be read"));
-    if previous.is_none_or(|previous| previous.has_worked() || previous.drone.id != drone_id) {
+    if previous.is_none_or(|previous| previous.start_succeeded() || previous.drone.id != drone_id) {
         return Ok(());
     }
     let candidates = match committed.proposal.map(|proposal| &proposal.command) {

@@ -10,7 +10,7 @@ use futures::{Stream, StreamExt, stream};
 use holdfast_raft_store::Answer as StoreAnswer;
 use holdfast_raft_store::simulated::{
     APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, Member, Moment, ProposeRefusal, Pulse,
-    ReadIndexReply, TypeConfig, Vote, skip_known,
+    ReadIndexReply, TypeConfig, Vote, predicted_response,
 };
 use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
@@ -291,7 +291,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
     async fn responses(mut self) -> BoxStream<'s, Item> {
         let link = self.link;
         let Some(first) = self.next().await else { return Box::pin(stream::empty()) };
-        if let Some(known) = skip_known(&first, link.target, &link.election, &link.endpoint) {
+        if let Some(known) = predicted_response(&first, link.target, &link.election, &link.endpoint) {
             return Box::pin(stream::iter([Ok(known)]));
         }
         self.passed.push_front(first);

@@ -2,7 +2,9 @@
 
 use super::copies::{SharedCopy, StoreCopy};
 use super::{Job, SECOND, World};
-use crate::controller::{Controller, confirm_reads, follow_saves, keep_keys, lead, settle_alarms, watch};
+use crate::controller::{
+    Controller, confirm_reads, follow_saves, lead, run_start_loop, settle_alarms, watch,
+};
 use crate::dice::Dice;
 use crate::raft::{
     Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, Simulated, StateMachine, shared,
@@ -214,7 +216,7 @@ impl World {
                 spawn_in(process, follow_saves(controller.clone()));
             }
             if keeps_keys {
-                spawn_in(process, keep_keys(controller.clone()));
+                spawn_in(process, run_start_loop(controller.clone()));
             }
             spawn_in(process, lead(controller, formation, keep_ms, sweep_pause_ms));
             if let Some(members) = initialises {

@@ -7,7 +7,7 @@ use crate::raft::Owner;
 use crate::runtime::enter;
 use holdfast_api::drone::{Action, BackendReport, BackendsPage, MessageFromDrone, MessageToDrone};
 use holdfast_controller::simulated::{
-    Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
+    Answers, Request, Tracker, answer_reports, is_recorded, kill_keyless, message, reports,
 };
 use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{ActionReads, DroneReads};
@@ -294,7 +294,7 @@ impl World {
             let Some(session) = self.sessions.get_mut(&number) else { return };
             session.unheld += 1;
             // Production numbers them anew in each session and ignores their acknowledgements. `intentions_survive` does not.
-            let order = end_unheld(session.drone_id, backend, (number << 32) + session.unheld);
+            let order = kill_keyless(session.drone_id, backend, (number << 32) + session.unheld);
             self.tell(number, order);
         }
     }

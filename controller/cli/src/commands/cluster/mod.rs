@@ -4,7 +4,7 @@ mod status;
 mod transfer;
 mod waiting;
 
-pub(crate) use waiting::{when_done, when_free};
+pub(crate) use waiting::{retry_if_changing, retry_until_done};
 
 use crate::commands::dev::await_dev_cluster;
 use crate::common::format::{duration, or_dash};
@@ -46,11 +46,11 @@ pub(crate) async fn run(
         ClusterCommand::Move { id, peer_addr } => {
             let text = format!("member {id} is now reached at {peer_addr}");
             let change = SetMember { id: Some(id), peer_addr };
-            let done = when_free(client, || client.set_member(&change)).await?;
+            let done = retry_if_changing(client, || client.set_member(&change)).await?;
             out.result(&done, &text)
         }
         ClusterCommand::Remove { id, accept_loss } => {
-            let done = when_free(client, || client.remove_member_with(id, accept_loss)).await?;
+            let done = retry_if_changing(client, || client.remove_member_with(id, accept_loss)).await?;
             out.result(&done, &format!("member {id} is removed; its id is never used again"))
         }
         ClusterCommand::AcceptChecksum { index, value } => {
@@ -199,7 +199,7 @@ async fn add(
     accept_loss: bool,
     out: &Out,
 ) -> Result<(), CliError> {
-    let mut done = when_free(client, || client.set_member_with(&change, accept_loss)).await?;
+    let mut done = retry_if_changing(client, || client.set_member_with(&change, accept_loss)).await?;
     let id = done.id;
     if let Some(wait_ms) = wait_ms
         && done.role == "learner"
@@ -229,7 +229,7 @@ pub(crate) async fn wait_for_vote(
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
             // The member can lead before its promotion completes, so repeat the request to learn its role.
-            Some("leader") => when_free(client, || client.set_member(change)).await?.role == "voter",
+            Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };
         if votes {

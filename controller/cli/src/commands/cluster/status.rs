@@ -115,7 +115,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
     // A handover is sent to the leader's own URL, so a member that only its peers reach is an obstacle too.
     handover_obstacles
-        .extend(view.members.iter().filter_map(|it| seen_from_here(it, &findings, &views, &[])));
+        .extend(view.members.iter().filter_map(|it| unreported_problem(it, &findings, &views, &[])));
     let mut notes = Vec::new();
     match verdict {
         Ok(health) => notes.extend(health.notes.iter().map(Finding::to_string)),
@@ -132,7 +132,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
                     balancer; otherwise check their --advertise-url";
         notes.push(note.to_owned());
     }
-    let unreported = |member| seen_from_here(member, &findings, &views, &hidden);
+    let unreported = |member| unreported_problem(member, &findings, &views, &hidden);
     problems.extend(view.members.iter().filter_map(unreported));
     let drones = if serving && !view.key_store_only { first_drones(client).await } else { None };
     Ok(Status {
@@ -196,7 +196,7 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
 
 /// Returns a problem of `member` that `findings` lacks: either one that the member reports itself, or that it
 /// is unreachable from here. The latter is not reported for members in `hidden`.
-fn seen_from_here(
+fn unreported_problem(
     member: &MemberInfo,
     findings: &[Finding],
     views: &Views,
@@ -468,8 +468,9 @@ mod tests {
         let mut reported = [Finding::of(MemberUnreachable, "it does not respond to the leader")];
         reported[0].member = Some(2);
         let views = views(&info, &[true, false, false]);
-        let added =
-            Vec::from_iter(info.members.iter().filter_map(|it| seen_from_here(it, &reported, &views, &[])));
+        let added = Vec::from_iter(
+            info.members.iter().filter_map(|it| unreported_problem(it, &reported, &views, &[])),
+        );
         assert_eq!(added.len(), 1, "{added:?}");
         assert!(added[0].starts_with("member 3 does not respond at http://c3: check"), "{added:?}");
     }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 const LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Retries `ask` during a membership change. Gives up if there is no progress for `--timeout`.
-pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
+pub(crate) async fn retry_if_changing<T, F: Future<Output = Result<T, ClientError>>>(
     client: &Client,
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {
@@ -20,7 +20,7 @@ pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
 }
 
 /// Retries `ask` without a time limit while it is refused as `ChangeInProgress`.
-pub(crate) async fn when_done<T, F: Future<Output = Result<T, ClientError>>>(
+pub(crate) async fn retry_until_done<T, F: Future<Output = Result<T, ClientError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {
     repeat(Duration::MAX, ask).await

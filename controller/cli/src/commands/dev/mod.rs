@@ -20,7 +20,7 @@ pub(crate) use ready::await_dev_cluster;
 
 use crate::common::format::duration;
 use crate::common::interrupt::Signals;
-use crate::common::{ANY_MS, CliError, Out, beside_this};
+use crate::common::{ANY_MS, CliError, Out, sibling_program};
 use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
 use clap::{Args, Subcommand};
 use control::ControlSockets;
@@ -173,9 +173,9 @@ pub(crate) async fn run(
 
 async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
     let programs = Programs {
-        controller: beside_this("holdfast-controller")?,
-        drone: beside_this("holdfast-drone")?,
-        proxy: beside_this("holdfast-proxy")?,
+        controller: sibling_program("holdfast-controller")?,
+        drone: sibling_program("holdfast-drone")?,
+        proxy: sibling_program("holdfast-proxy")?,
     };
     let dir = DataDir::new(args.data_dir.as_deref())?;
     let plan = Plan::new(&args, &dir.path, dir.path.join(DIRECTORY_STORE).is_dir())?;

@@ -72,7 +72,7 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
                 .with_namespace(namespace)
                 .with_tag(tag)
                 .with_public(public);
-            let risks = if yes { Vec::new() } else { risks::of_adding(client, &request).await? };
+            let risks = if yes { Vec::new() } else { risks::warnings_for_add(client, &request).await? };
             if !risks.is_empty() {
                 confirm(&risks.join("\n"), "Change it?", "to change it", out)?;
             }

@@ -9,7 +9,7 @@ use std::future::ready;
 use std::pin::pin;
 
 /// Returns the warnings to confirm before adding `wanted`. Skips checks that the token may not make.
-pub(super) async fn of_adding(client: &Client, wanted: &KeyHost) -> Result<Vec<String>, ClientError> {
+pub(super) async fn warnings_for_add(client: &Client, wanted: &KeyHost) -> Result<Vec<String>, ClientError> {
     let KeyHost { name, namespace, .. } = wanted;
     let template = if_readable(client.get_key(name, namespace).await)?.and_then(|held| held.template);
     Ok(judge(wanted, present(client, wanted).await?.as_ref(), template.as_deref()))

@@ -295,7 +295,7 @@ impl<'a> Change<'a> {
     }
 
     pub(crate) async fn publish(&mut self, mut next: AuthorityDir) -> Result<(), CliError> {
-        let _lock = self.layout.lock_soon().await?;
+        let _lock = self.layout.lock_with_retry().await?;
         let base = self.authority.settings.version;
         if AuthorityDir::read_settings(&self.layout.path(AUTHORITY)).map_err(CliError::Failed)?.version
             != base

@@ -2,7 +2,7 @@ pub(super) mod change;
 mod isolate;
 mod new_domain;
 
-use crate::commands::cluster::when_free;
+use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
 use crate::common::{Cell, CliError, Out, confirm, listing};
 use crate::machine;
@@ -181,7 +181,7 @@ async fn remove(
         true => client.remove_stolen_machine(name, accept_loss).await,
         false => client.remove_machine_with(name, accept_loss).await,
     };
-    match when_free(client, ask).await {
+    match retry_if_changing(client, ask).await {
         // A first attempt whose response was lost may have revoked the token that the retry used.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
             return Err(CliError::Failed(format!(

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Probed {
+pub(super) enum ControllerProbe {
     Unreachable,
     /// The machine refuses the connection.
     Stopped,
@@ -21,13 +21,13 @@ pub(super) enum Probed {
 }
 
 /// Probes by TCP connect alone, so that a hung controller, or one with an expired certificate, is found.
-pub(super) async fn probe(address: IpAddr) -> Probed {
+pub(super) async fn probe(address: IpAddr) -> ControllerProbe {
     let connect = async |port| {
         let to = SocketAddr::new(address, port);
         match timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(to)).await {
-            Ok(Ok(_)) => Probed::Running,
-            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Probed::Stopped,
-            _ => Probed::Unreachable,
+            Ok(Ok(_)) => ControllerProbe::Running,
+            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ControllerProbe::Stopped,
+            _ => ControllerProbe::Unreachable,
         }
     };
     let (api, peer) = tokio::join!(connect(API_PORT), connect(PEER_PORT));
@@ -38,9 +38,9 @@ pub(super) async fn probe(address: IpAddr) -> Probed {
 pub(super) async fn check(controllers: &BTreeSet<IpAddr>) -> Result<BTreeSet<IpAddr>, CliError> {
     let probed = join_all(controllers.iter().map(async |address| (*address, probe(*address).await))).await;
     let those = |wanted| BTreeSet::from_iter(probed.iter().filter(|it| it.1 == wanted).map(|it| it.0));
-    let running = those(Probed::Running);
+    let running = those(ControllerProbe::Running);
     if running.is_empty() {
-        return Ok(those(Probed::Unreachable));
+        return Ok(those(ControllerProbe::Unreachable));
     }
     Err(CliError::Failed(format!(
         "a controller of the old cluster responds at {}, and could keep backends alive beside the new cluster's. \

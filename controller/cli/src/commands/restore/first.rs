@@ -4,7 +4,7 @@ use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
 use super::this_machine::ThisMachine;
 use super::{fence, state, stores, survivors, unfinished};
-use crate::commands::cluster::when_free;
+use crate::commands::cluster::retry_if_changing;
 use crate::commands::snapshot;
 use crate::common::format::{duration, time};
 use crate::common::{CliError, Out, confirm, fields};
@@ -173,7 +173,7 @@ async fn finish(
     fence::check(&(&journal.controllers - &joined)).await?;
     let owned = pending.take_over(here, &client, &lost).await?;
     for name in &lost.machines {
-        when_free(&client, || client.remove_machine(name)).await?;
+        retry_if_changing(&client, || client.remove_machine(name)).await?;
     }
     if let Some(target) = backup
         && let Err(error) = stores::report_last_backup(&client, target).await

@@ -3,7 +3,7 @@
 use super::args::{NewCluster, RestoreArgs};
 use super::this_machine::ThisMachine;
 use super::{left_behind, unfinished};
-use crate::commands::cluster::{wait_for_vote, when_free};
+use crate::commands::cluster::{retry_if_changing, wait_for_vote};
 use crate::common::{CliError, every};
 use crate::machine::checks::failure;
 use crate::machine::install::POLL;
@@ -48,7 +48,7 @@ pub(super) async fn run(
             here.set_controller_aside()?;
         }
         here.start().await?;
-        let added = (|| when_free(&client, || client.set_member(&change)))
+        let added = (|| retry_if_changing(&client, || client.set_member(&change)))
             .retry(every(POLL, Duration::from_millis(client.options().deadline_ms)))
             // Retry: a controller that has requested its own admission briefly closes its peer port.
             .when(|error| error.kind() == Some(ApiErrorKind::InvalidRequest))

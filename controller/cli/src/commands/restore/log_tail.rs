@@ -37,7 +37,7 @@ impl LogEnd {
     }
 
     /// Returns a note on the entries that a restore from `chosen` omits, if this log is longer but overruled.
-    pub(super) fn left_out_by(&self, chosen: &Self) -> Option<String> {
+    pub(super) fn omitted_entries_note(&self, chosen: &Self) -> Option<String> {
         (self.is_overruled_by(chosen) && self.index >= chosen.index).then(|| {
             format!(
                 "the end of the old controller's log (term {}, up to index {}) is left out: a leader of term \
@@ -77,7 +77,7 @@ mod tests {
         ] {
             let all = [&log, &other];
             assert_eq!(log.rank(all) > other.rank(all), log_wins, "{} {}", other.term, other.index);
-            assert_eq!(log.left_out_by(&other).is_some(), is_reported);
+            assert_eq!(log.omitted_entries_note(&other).is_some(), is_reported);
         }
     }
 }

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -
     if args.rehearse {
         return rehearsal::run(&layout, &args, options, out).await;
     }
-    let _lock = layout.lock_soon().await?;
+    let _lock = layout.lock_with_retry().await?;
     disk::check_mounted(&layout)?;
     let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;
     match &args.join {

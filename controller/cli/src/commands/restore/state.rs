@@ -6,7 +6,7 @@ use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
-use crate::common::{CliError, ask_number, beside_this, confirm};
+use crate::common::{CliError, ask_number, confirm, sibling_program};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
 use holdfast_api::lineage::{self, KnownState, StatePosition};
@@ -105,7 +105,7 @@ pub(super) async fn newest(
             confirm_branch(here, args, &states[number], parent, store)?;
         }
         if let Some(chosen) = log_end(&states[number].file) {
-            ends.iter().filter_map(|end| end.left_out_by(&chosen)).for_each(|it| here.out.note(&it));
+            ends.iter().filter_map(|end| end.omitted_entries_note(&chosen)).for_each(|it| here.out.note(&it));
         }
         return Ok(ChosenState { _fetched: fetched, ..states.swap_remove(number) });
     }
@@ -206,7 +206,8 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
     if !data_dir.join("state").exists() {
         return Ok(None);
     }
-    let program = beside_this("holdfast-controller").map_err(|error| io::Error::other(error.to_string()))?;
+    let program =
+        sibling_program("holdfast-controller").map_err(|error| io::Error::other(error.to_string()))?;
     let partial = NamedTempFile::with_prefix_in(".holdfast-", dir)?;
     let mut command = tokio::process::Command::new(program);
     command.arg("export").arg(&data_dir).stdout(partial.reopen()?).stderr(Stdio::piped());

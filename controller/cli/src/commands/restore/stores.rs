@@ -3,7 +3,7 @@
 use super::args::RestoreArgs;
 use super::survivors::GivenUp;
 use super::this_machine::ThisMachine;
-use crate::commands::cluster::when_done;
+use crate::commands::cluster::retry_until_done;
 use crate::commands::files::take_over::branch::BranchChoice;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
@@ -90,7 +90,7 @@ pub(super) async fn prepare(
         if store.url == CLUSTER_STORE || store.drones > 0 {
             urls.insert(store.url.clone());
         } else {
-            here.out.note(&format!("warning: {}", take_over::not_taken(store)));
+            here.out.note(&format!("warning: {}", take_over::take_over_hint(store)));
         }
     }
     if stores.iter().all(|it| it.epoch.is_none()) && take_over::has_only_built_in(client).await {
@@ -104,7 +104,7 @@ pub(super) async fn prepare(
             let choice = BranchChoice::of_flag(args.yes);
             filled = backup::fill(client, &records, from, &built_in, choice, &here.out).await?;
         }
-        plan = when_done(|| client.prepare_files_take_over()).await?;
+        plan = retry_until_done(|| client.prepare_files_take_over()).await?;
     }
     let is_stranded = |record: &FilesInfo| match record.state {
         FilesState::Saved | FilesState::Deleted => false,
@@ -165,7 +165,8 @@ impl PendingStores {
             client.declare_lost(&drone.cluster, &drone.name, &request).await?;
         }
         for url in &self.urls {
-            when_done(|| client.take_over_files_with(Some(url), losses::is_possible(&self.plan))).await?;
+            retry_until_done(|| client.take_over_files_with(Some(url), losses::is_possible(&self.plan)))
+                .await?;
         }
         let stores = client.files_stores().await?.into_iter();
         let owned = Vec::from_iter(stores.filter(|store| store.epoch.is_some()).map(|store| store.url));

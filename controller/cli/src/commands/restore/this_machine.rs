@@ -1,6 +1,6 @@
 //! Local restore steps that are shared by the first machine and the joining ones.
 
-use super::fence::{Probed, probe};
+use super::fence::{ControllerProbe, probe};
 use crate::common::format::shell_word;
 use crate::common::{CliError, Out, every};
 use crate::machine::checks::failure;
@@ -87,7 +87,7 @@ impl ThisMachine {
         if has_systemd(&self.layout) {
             services::disable(Service::Controller).await?;
         }
-        if probe(self.machine.address).await == Probed::Running {
+        if probe(self.machine.address).await == ControllerProbe::Running {
             return Err(CliError::Failed("this machine's controller is running; stop it first".to_owned()));
         }
         self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
@@ -108,7 +108,7 @@ impl ThisMachine {
             for service in programs {
                 services::enable(service).await?;
             }
-        } else if probe(self.machine.address).await != Probed::Running {
+        } else if probe(self.machine.address).await != ControllerProbe::Running {
             self.out.note("Start the controller now, and those of the other programs that are not running:");
             for service in programs.filter(|service| *service != Service::Backups) {
                 self.out.note(&format!("  sh -c {}", shell_word(&service.shell_command(&self.layout)?)));
@@ -116,7 +116,7 @@ impl ThisMachine {
         }
         let listens = || async {
             match probe(self.machine.address).await {
-                Probed::Running => Ok(()),
+                ControllerProbe::Running => Ok(()),
                 _ => Err(CliError::Failed(format!("no controller listens at {}", self.machine.url()))),
             }
         };

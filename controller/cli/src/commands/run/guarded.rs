@@ -58,13 +58,13 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
 }
 
 /// A guard that is started early, while the key is being acquired. It exits if this is dropped unarmed.
-pub(super) struct Unarmed {
+pub(super) struct UnarmedGuard {
     guard: Child,
     /// The guard's descriptors for this program's standard input and output.
     pub(super) streams: [RawFd; 2],
 }
 
-impl Unarmed {
+impl UnarmedGuard {
     /// Spawns the guard. `name` only identifies it in `ps`.
     pub(super) fn start(name: &str) -> io::Result<Self> {
         let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
@@ -84,7 +84,7 @@ impl Unarmed {
 
 impl Guarded {
     /// Arms the guard, which then starts the command.
-    pub(super) fn start(Unarmed { mut guard, .. }: Unarmed, arm: &Arm) -> io::Result<Self> {
+    pub(super) fn start(UnarmedGuard { mut guard, .. }: UnarmedGuard, arm: &Arm) -> io::Result<Self> {
         let children = own_children()?.into_iter().map(|process| process.pid);
         let earlier = children.filter(|pid| Some(pid.cast_unsigned()) != guard.id()).collect();
         // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
@@ -154,7 +154,7 @@ impl Guarded {
 
     /// Kills the command's remaining processes after its guard has exited or stopped reporting, and waits for
     /// them. Returns the main process's exit status, if the guard died before it could see that.
-    pub(super) async fn end_left(&mut self) -> Option<ExitStatus> {
+    pub(super) async fn kill_leftovers(&mut self) -> Option<ExitStatus> {
         self.kill();
         let _ = self.guard.wait().await;
         let (mut hunt, mut main) = (Hunt::default(), None);

@@ -19,7 +19,7 @@ use crate::common::interrupt::Signals;
 use crate::common::{CliError, Out};
 use clap::{Args, ValueEnum};
 use decisions::{Decisions, Event, RunAction, code_of, is_stop};
-use guarded::{Guarded, Unarmed};
+use guarded::{Guarded, UnarmedGuard};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::{AcquireLock, ReleaseLock};
 use holdfast_client::{Client, ClientError, Lease, Lost};
@@ -28,7 +28,7 @@ use holdfast_settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use release::{release, release_after_outage};
-use signals::{catch_forwarded, die_of};
+use signals::{catch_forwarded, reraise_signal};
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -127,7 +127,7 @@ impl RunArgs {
         wanted.filter_map(method).collect()
     }
 
-    fn start_command(&self, guard: Unarmed, arm: Arm, witness: Option<i32>) -> io::Result<Guarded> {
+    fn start_command(&self, guard: UnarmedGuard, arm: Arm, witness: Option<i32>) -> io::Result<Guarded> {
         let guard = guard.or_new(&self.name)?;
         let streams = guard.streams;
         let command = self.command.clone();
@@ -158,7 +158,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         ));
     }
     let mut signals = catch_forwarded()?;
-    let guard = Unarmed::start(&args.name).map_err(guard_not_started)?;
+    let guard = UnarmedGuard::start(&args.name).map_err(guard_not_started)?;
     let witness = Witness::start();
     // A signal cancels the acquisition, which then releases the key if it was acquired meanwhile.
     let acquired = tokio::select! {
@@ -170,7 +170,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     let lease = match (acquired, args.conflict_exit_code) {
         (Err(signal), _) => {
             client.finish_withdrawals().await;
-            return Ok(die_of(signal));
+            return Ok(reraise_signal(signal));
         }
         (Ok(Err(error)), Some(code)) if error.kind() == Some(ApiErrorKind::KeyHeld) => return Ok(code.into()),
         (Ok(lease), _) => lease?,
@@ -236,7 +236,7 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
              ptrace or user namespaces, let the service manager hand over a control group (systemd: Delegate=yes), or give --unguarded"
         ))),
         (Some(problem), _) => Err(CliError::Failed(format!("not started: {problem}"))),
-        (None, _) => Ok(fatal_signal.map_or(ExitCode::from(exit_code), die_of)),
+        (None, _) => Ok(fatal_signal.map_or(ExitCode::from(exit_code), reraise_signal)),
     }
 }
 
@@ -292,7 +292,7 @@ enum Left {
 /// Runs the command under its guard until all its processes have exited or have proved unkillable.
 async fn hold(
     args: &RunArgs,
-    guard: Unarmed,
+    guard: UnarmedGuard,
     mut witness: Witness,
     lease: &Lease,
     decisions: &mut Decisions,
@@ -356,7 +356,7 @@ async fn hold(
     let left_ms =
         if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
     let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
-    let Ok(main) = timeout(kill_timeout, guarded.end_left()).await else {
+    let Ok(main) = timeout(kill_timeout, guarded.kill_leftovers()).await else {
         return Ok(Left::Unkillable);
     };
     if let Some(status) = guarded.crash() {

@@ -27,7 +27,7 @@ pub(super) fn last_sender(signal: i32) -> i32 {
 }
 
 /// Re-raises a caught signal. A shell stops its script after Ctrl-C only if the child died of the signal.
-pub(crate) fn die_of(signal: i32) -> ExitCode {
+pub(crate) fn reraise_signal(signal: i32) -> ExitCode {
     // Disable core dumps, so that re-raising SIGQUIT does not overwrite the command's core file.
     let _ = nix::sys::prctl::set_dumpable(false);
     // SAFETY: both calls take only integers, and the default action runs no code of this program.

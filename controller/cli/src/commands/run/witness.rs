@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// Longest expected delay between a sender's signal to this process and its signal to the witness.
 const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Blocking sleep after a signal, to let a preempted sender run. Tokio's timers are too coarse for it.
-const SENDER_TURN: Duration = Duration::from_micros(100);
+const SENDER_GRACE: Duration = Duration::from_micros(100);
 const SENDER_CHECK_EVERY: Duration = Duration::from_millis(1);
 
 pub(super) struct Witness {
@@ -70,7 +70,7 @@ impl Witness {
             && self.undecided.iter().all(|(other, _)| *other != signal)
         {
             self.undecided.push_back((signal, Instant::now() + SENDER_TIMEOUT));
-            std::thread::sleep(SENDER_TURN);
+            std::thread::sleep(SENDER_GRACE);
         }
     }
 

@@ -8,7 +8,7 @@ pub(crate) mod fetch;
 mod retention;
 
 use crate::common::format::{clean, duration, time};
-use crate::common::{CliError, Out, ask_value, beside_this, confirm, fields, interrupt, progress};
+use crate::common::{CliError, Out, ask_value, confirm, fields, interrupt, progress, sibling_program};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
@@ -399,7 +399,7 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) 
     {
         confirm(&risk, "Restore?", "to keep these tokens", out)?;
     }
-    let program = beside_this("holdfast-controller")?;
+    let program = sibling_program("holdfast-controller")?;
     let mut command = tokio::process::Command::new(&program);
     command.arg("restore").arg(file).arg("--data-dir").arg(&args.data_dir);
     for (flag, value) in [

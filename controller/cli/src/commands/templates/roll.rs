@@ -8,7 +8,7 @@ use crate::commands::keys::kept::state;
 use crate::common::format::{cause, clean, count, named};
 use crate::common::{CliError, Out, cluster_now};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
-use crate::rollout::many_keys::{Setback, Watching};
+use crate::rollout::many_keys::{Setback, WatchMode};
 use crate::rollout::{POLL, Restarted, Restarter};
 use futures::TryStreamExt;
 use holdfast_api::http::BackendInfo;
@@ -105,7 +105,7 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
             if outdated.is_empty() {
                 return report(&restarter, &kept, restarted, &failing).await;
             }
-            let rollout = restarter.restart_all(outdated, working, settle_ms, Watching::Meanwhile).await?;
+            let rollout = restarter.restart_all(outdated, working, settle_ms, WatchMode::Meanwhile).await?;
             restarted += rollout.restarted;
             match &rollout.stopped_by {
                 Some(Setback { backend: None, text, .. }) if rollout.pinned.is_empty() => {

@@ -1,10 +1,10 @@
 //! Classifies a request to a key's origin, and finds its token. Does no IO, so a refusal starts no backend.
 
-use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
+use super::sender::{is_from_service_worker, is_visit, may_use_cookie, navigates};
 use crate::http::cookie::{self, Jar};
 use crate::http::headers::mentions;
 use crate::http::request::{self, Refusal, has};
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use holdfast_api::key_url::{PARAMETER, Question, TOKEN_BYTES_MAX, Verb, host_name, label};
 use holdfast_types::KeyConfig;
 use hyper::header::{self, HeaderValue};
@@ -63,18 +63,18 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(crate) fn read(parts: &Parts, host: &str, is_tls: bool) -> Result<Self, Own> {
+    pub(crate) fn read(parts: &Parts, host: &str, is_tls: bool) -> Result<Self, ProxyError> {
         let uri = parts.uri.clone();
         if !uri.path().starts_with('/') || request::leads_above_root(uri.path()) {
-            return Err(Own::BadRequest(Refusal::AboveRoot));
+            return Err(ProxyError::BadRequest(Refusal::AboveRoot));
         }
         let target = PathAndQuery::try_from(without(&uri, &[PARAMETER, WAKE, LOGOUT, SCRIPT, JAR, SWITCH]))
-            .map_err(|_| Own::BadRequest(Refusal::AboveRoot))?;
+            .map_err(|_| ProxyError::BadRequest(Refusal::AboveRoot))?;
         let origin = origin(host, is_tls);
         let cookie = cookie::read(&parts.headers, cookie::TOKEN);
         let (action, token) = decide(parts, &origin, cookie)?;
         if token.is_some_and(|token| !is_token(token)) {
-            return Err(Own::Unknown);
+            return Err(ProxyError::Unknown);
         }
         let in_headers = parts.headers.get_all("x-holdfast-wake").iter().map(HeaderValue::as_bytes);
         let mut lets_sleep = false;
@@ -82,7 +82,7 @@ impl Access {
             match wake {
                 b"no" => lets_sleep = true,
                 b"yes" => {}
-                _ => return Err(Own::BadRequest(Refusal::Wake)),
+                _ => return Err(ProxyError::BadRequest(Refusal::Wake)),
             }
         }
         Ok(Self {
@@ -127,7 +127,7 @@ fn decide<'a>(
     parts: &'a Parts,
     origin: &str,
     cookie: Option<&'a str>,
-) -> Result<(Action, Option<&'a str>), Own> {
+) -> Result<(Action, Option<&'a str>), ProxyError> {
     let given = |name: &str| parameter(&parts.uri, name);
     let is_own_post =
         parts.method == Method::POST && has(parts, "origin", origin) && may_use_cookie(parts, origin);
@@ -143,14 +143,14 @@ fn decide<'a>(
         return if is_own_post || parts.method == Method::GET {
             Ok((action, None))
         } else {
-            Err(Own::Foreign)
+            Err(ProxyError::Foreign)
         };
     }
     let (action, token) = match (given(PARAMETER), parts.headers.get(TOKEN_HEADER)) {
         (Some(token), _) if is_visit(parts) => (Action::Visit, token),
         (Some(token), _) if navigates(parts) || given(JAR).is_some() => {
             if !is_own_post {
-                return Err(Own::Foreign);
+                return Err(ProxyError::Foreign);
             }
             let jar = if given(JAR) == Some("partitioned") { Jar::Partitioned } else { Jar::Lax };
             (Action::LogIn { jar, may_switch: navigates(parts) || given(SWITCH).is_some() }, token)
@@ -159,10 +159,10 @@ fn decide<'a>(
         (Some(token), _) => (Action::Bearer, token),
         (None, Some(token)) => (Action::Bearer, token.to_str().unwrap_or_default()),
         (None, None) if announces_token => return Ok((Action::HeaderPreflight, None)),
-        (None, None) => match cookie.ok_or(Own::NoToken)? {
+        (None, None) => match cookie.ok_or(ProxyError::NoToken)? {
             token if may_use_cookie(parts, origin) => (Action::Cookie, token),
-            token if is_visit(parts) && is_passed_on(parts) => (Action::Resume, token),
-            _ => return Err(Own::Foreign),
+            token if is_visit(parts) && is_from_service_worker(parts) => (Action::Resume, token),
+            _ => return Err(ProxyError::Foreign),
         },
     };
     Ok((action, Some(token)))

@@ -6,7 +6,7 @@
 use super::access::{Access, Action};
 use super::{pages, responses, sender};
 use crate::http::cookie::{self, Jar};
-use crate::http::response::{self, Own};
+use crate::http::response::{self, ProxyError};
 use crate::proxy::Proxy;
 use crate::routing::route_table::{Found, Valid};
 use bytes::Bytes;
@@ -25,7 +25,7 @@ pub(super) struct Exchange<'a> {
 }
 
 /// A different user who last used this origin in this browser.
-enum Previous {
+enum PreviousUser {
     LoggedIn(Option<String>),
     /// The user's token has become invalid, but their tabs may still be open.
     Gone,
@@ -33,7 +33,7 @@ enum Previous {
 
 impl Exchange<'_> {
     /// Returns the proxy's own response, or `None` if the request must go to the backend.
-    pub(super) async fn respond(&self) -> Result<Option<Response<Bytes>>, Own> {
+    pub(super) async fn respond(&self) -> Result<Option<Response<Bytes>>, ProxyError> {
         Ok(Some(match self.access.action {
             Action::Bearer | Action::Cookie => return Ok(None),
             Action::Preflight => return Ok(self.takes_preflight().await.then(responses::preflight)),
@@ -48,24 +48,24 @@ impl Exchange<'_> {
     }
 
     /// Responds to a navigation with a token.
-    async fn visit(&self) -> Result<Response<Bytes>, Own> {
+    async fn visit(&self) -> Result<Response<Bytes>, ProxyError> {
         let new = self.check(&self.access.token).await?;
         if new.allowed_origins.is_empty() && sender::is_for_foreign_frame(self.parts) {
-            return Err(Own::Foreign);
+            return Err(ProxyError::Foreign);
         }
         let framers = (!sender::is_for_tab(self.parts)).then_some(new.allowed_origins.as_slice());
         Ok(match self.previous(&new).await? {
-            Some(Previous::LoggedIn(old)) => {
+            Some(PreviousUser::LoggedIn(old)) => {
                 pages::confirmation(Some(old.as_deref()), new.user.as_deref(), framers)
             }
-            Some(Previous::Gone) => pages::confirmation(None, new.user.as_deref(), framers),
+            Some(PreviousUser::Gone) => pages::confirmation(None, new.user.as_deref(), framers),
             None if framers.is_some() => pages::opening(StatusCode::OK, &new.allowed_origins),
             None => responses::logged_in(self.access, &new, Jar::Lax, true)?,
         })
     }
 
     /// Responds to the form or the script of the page that [`Self::visit`] has sent.
-    async fn log_in(&self, jar: Jar, may_switch: bool) -> Result<Response<Bytes>, Own> {
+    async fn log_in(&self, jar: Jar, may_switch: bool) -> Result<Response<Bytes>, ProxyError> {
         let new = self.check(&self.access.token).await?;
         if !may_switch && self.previous(&new).await?.is_some() {
             let text = "another user was here last\n".into();
@@ -80,7 +80,7 @@ impl Exchange<'_> {
 
     /// Responds to a navigation whose sender a service worker has hidden, with a page that repeats it from
     /// the key's own origin. The status is 409, which service workers do not cache.
-    async fn resume(&self) -> Result<Response<Bytes>, Own> {
+    async fn resume(&self) -> Result<Response<Bytes>, ProxyError> {
         // A request without `Referer` may come from the application itself, in an allowed origin's frame.
         let is_anonymous = sender::is_anonymous(self.parts);
         let framers =
@@ -88,7 +88,7 @@ impl Exchange<'_> {
         Ok(pages::opening(StatusCode::CONFLICT, &framers))
     }
 
-    async fn logout_page(&self) -> Result<Response<Bytes>, Own> {
+    async fn logout_page(&self) -> Result<Response<Bytes>, ProxyError> {
         if sender::is_for_tab(self.parts) || !sender::navigates(self.parts) {
             return Ok(pages::logout(None));
         }
@@ -105,19 +105,21 @@ impl Exchange<'_> {
         valid.is_none_or(|valid| self.access.allowed_origin(&valid.allowed_origins).is_some())
     }
 
-    async fn previous(&self, new: &Valid) -> Result<Option<Previous>, Own> {
+    async fn previous(&self, new: &Valid) -> Result<Option<PreviousUser>, ProxyError> {
         if self.access.cookie.as_ref() == Some(&self.access.token) {
             return Ok(None);
         }
         if let Some(old) = self.logged_in().await? {
-            return Ok((old.user != new.user).then_some(Previous::LoggedIn(old.user)));
+            return Ok((old.user != new.user).then_some(PreviousUser::LoggedIn(old.user)));
         }
         let last = cookie::read(&self.parts.headers, cookie::USER);
-        Ok(last.filter(|last| *last != self.access.user_hash(new.user.as_deref())).map(|_| Previous::Gone))
+        Ok(last
+            .filter(|last| *last != self.access.user_hash(new.user.as_deref()))
+            .map(|_| PreviousUser::Gone))
     }
 
     /// Validates the cookie's token. Returns `None` if it is absent or invalid.
-    async fn logged_in(&self) -> Result<Option<Valid>, Own> {
+    async fn logged_in(&self) -> Result<Option<Valid>, ProxyError> {
         let Some(token) = &self.access.cookie else { return Ok(None) };
         match self.check(token).await {
             // Propagate a server error, since the token may still be valid.
@@ -126,11 +128,11 @@ impl Exchange<'_> {
         }
     }
 
-    async fn check(&self, token: &str) -> Result<Valid, Own> {
+    async fn check(&self, token: &str) -> Result<Valid, ProxyError> {
         let hold = self.until.saturating_duration_since(Instant::now());
         match self.proxy.look_up(&self.access.question(token, Verb::Check), hold).await? {
             Found::Valid(valid) => Ok(valid),
-            Found::Route(_) => Err(Own::Gone),
+            Found::Route(_) => Err(ProxyError::Gone),
         }
     }
 }

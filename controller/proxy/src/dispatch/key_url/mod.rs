@@ -26,7 +26,7 @@ use crate::http::location::keep_on_proxy;
 use crate::http::prefix::hide_other_tokens;
 use crate::http::request::{self, Origin};
 use crate::http::request_body::RequestBody;
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::slots::InUse;
@@ -54,10 +54,10 @@ pub(crate) async fn answer(
     from: Origin,
     hold: Duration,
     record: &mut Record,
-) -> Result<Response<Content>, Own> {
-    let host = request::host(&parts).map_err(Own::BadRequest)?;
+) -> Result<Response<Content>, ProxyError> {
+    let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
     let access = match Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls) {
-        Err(Own::NoToken) => {
+        Err(ProxyError::NoToken) => {
             return Box::pin(named_host::answer_without_token(proxy, parts, body, from, hold, record)).await;
         }
         access => access?,
@@ -74,17 +74,17 @@ pub(crate) async fn answer(
     let mut tried = 0;
     let route = next_route(proxy, &question, until, None, &mut tried).await?;
     if !route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
-        responses::ask_for_whole(&mut parts.headers);
+        responses::make_unconditional(&mut parts.headers);
     }
     let delivering =
-        Delivering { question: &question, route, tried, until, host, target: access.target.clone() };
+        DeliveryState { question: &question, route, tried, until, host, target: access.target.clone() };
     let (mut response, route) = deliver(proxy, parts, body, from, delivering, record).await?;
     responses::isolate(&mut response, &access, &route.allowed_origins);
     Ok(response)
 }
 
 /// The state of a request that is tried on one backend of its key after another.
-struct Delivering<'a> {
+struct DeliveryState<'a> {
     question: &'a str,
     route: Arc<Route>,
     /// The number of backends tried so far.
@@ -100,9 +100,9 @@ async fn deliver(
     mut parts: Parts,
     body: RequestBody,
     from: Origin,
-    Delivering { question, mut route, mut tried, until, host, target }: Delivering<'_>,
+    DeliveryState { question, mut route, mut tried, until, host, target }: DeliveryState<'_>,
     record: &mut Record,
-) -> Result<(Response<Content>, Arc<Route>), Own> {
+) -> Result<(Response<Content>, Arc<Route>), ProxyError> {
     let left = || until.saturating_duration_since(Instant::now());
     cookie::hide(&mut parts.headers);
     hide_other_tokens(&mut parts.headers, "");
@@ -113,7 +113,7 @@ async fn deliver(
     loop {
         let backend = &route.backend;
         record.set_route(&route);
-        let in_use = InUse::new(&route, &proxy.slots).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &proxy.slots).ok_or(ProxyError::Busy)?;
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits, &proxy.undelivered).await {
             Ok(responded) => {
@@ -128,11 +128,11 @@ async fn deliver(
         let _ = timeout(pause, backend.ending().cancelled()).await;
         drop(in_use);
         if left().is_zero() {
-            return Err(Own::NotReplaced);
+            return Err(ProxyError::NotReplaced);
         }
         // If this backend is about to end, count its successor now, since the next route lookup starts it.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
-            return Err(Own::Exited);
+            return Err(ProxyError::Exited);
         }
         route = next_route(proxy, question, until, Some(backend.id.as_str()), &mut tried).await?;
         // Overwrite the previous route's headers. The token is the same, so the header names are too.
@@ -149,12 +149,12 @@ async fn next_route(
     until: Instant,
     last: Option<&str>,
     tried: &mut usize,
-) -> Result<Arc<Route>, Own> {
-    let pending = proxy.undelivered.begin(DeliveryStep::Route, question, Own::Starting);
+) -> Result<Arc<Route>, ProxyError> {
+    let pending = proxy.undelivered.begin(DeliveryStep::Route, question, ProxyError::Starting);
     loop {
         let routed = proxy.route(question, until.saturating_duration_since(Instant::now())).await;
         *tried += usize::from(!routed.as_ref().is_ok_and(|route| Some(route.backend.id.as_str()) == last));
-        if !matches!(routed, Err(Own::Exited)) || *tried >= BACKENDS_MAX {
+        if !matches!(routed, Err(ProxyError::Exited)) || *tried >= BACKENDS_MAX {
             pending.end(routed.as_ref().err().copied());
             return routed;
         }

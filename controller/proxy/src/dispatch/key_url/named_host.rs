@@ -1,11 +1,11 @@
 //! Requests to a key's host name. A public one needs no token; others are served like the key's origin.
 
-use super::{Delivering, deliver, next_route, responses};
+use super::{DeliveryState, deliver, next_route, responses};
 use crate::dispatch::access_log::Record;
 use crate::dispatch::response_body::Content;
 use crate::http::request::{self, Origin, Refusal};
 use crate::http::request_body::RequestBody;
-use crate::http::response::Own;
+use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
 use crate::routing::route::Route;
 use crate::routing::route_table::Found;
@@ -40,7 +40,12 @@ pub(crate) fn candidate(parts: &Parts, cluster: &str) -> Option<String> {
 }
 
 /// Looks up the key that owns `host`. If the host is public, starts the key's backend and waits for it.
-pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duration) -> Result<NamedHost, Own> {
+pub(crate) async fn find(
+    proxy: &Proxy,
+    parts: &Parts,
+    host: &str,
+    hold: Duration,
+) -> Result<NamedHost, ProxyError> {
     let is_connected = proxy.routes().is_connected;
     if proxy.private_hosts.has(host, is_connected) {
         return Ok(NamedHost::Private);
@@ -50,7 +55,7 @@ pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duratio
         let is_keys = proxy.is_ready()
             && matches!(
                 proxy.look_up(&question(Verb::Check), READY_WAIT).await,
-                Ok(Found::Valid(_)) | Err(Own::NoToken)
+                Ok(Found::Valid(_)) | Err(ProxyError::NoToken)
             );
         if !is_keys {
             return Ok(NamedHost::Unknown);
@@ -61,8 +66,8 @@ pub(crate) async fn find(proxy: &Proxy, parts: &Parts, host: &str, hold: Duratio
     let mut tried = 0;
     let found = match next_route(proxy, &question, until, None, &mut tried).await {
         Ok(route) => NamedHost::Public(PublicRoute { question, route, tried, until }),
-        Err(Own::NoToken) => NamedHost::Private,
-        Err(Own::Unknown) => NamedHost::Unknown,
+        Err(ProxyError::NoToken) => NamedHost::Private,
+        Err(ProxyError::Unknown) => NamedHost::Unknown,
         Err(own) => return Err(own),
     };
     proxy.private_hosts.set(host, matches!(found, NamedHost::Private));
@@ -77,11 +82,11 @@ pub(super) async fn answer_without_token(
     from: Origin,
     hold: Duration,
     record: &mut Record,
-) -> Result<Response<Content>, Own> {
+) -> Result<Response<Content>, ProxyError> {
     let host = candidate(&parts, &proxy.cluster).filter(|host| is_key_host(host, &proxy.cluster));
-    let host = host.ok_or(Own::NoToken)?;
+    let host = host.ok_or(ProxyError::NoToken)?;
     let found = find(proxy, &parts, &host, hold).await?;
-    let NamedHost::Public(route) = found else { return Err(Own::NoToken) };
+    let NamedHost::Public(route) = found else { return Err(ProxyError::NoToken) };
     answer_public(proxy, parts, body, from, route, record).await
 }
 
@@ -94,12 +99,12 @@ pub(crate) async fn answer_public(
     from: Origin,
     PublicRoute { question, route, tried, until }: PublicRoute,
     record: &mut Record,
-) -> Result<Response<Content>, Own> {
-    let host = request::host(&parts).map_err(Own::BadRequest)?;
+) -> Result<Response<Content>, ProxyError> {
+    let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
     let target = parts.uri.path_and_query().cloned();
     let target = target.filter(|it| it.path().starts_with('/') && !request::leads_above_root(it.path()));
-    let target = target.ok_or(Own::BadRequest(Refusal::AboveRoot))?;
-    let delivering = Delivering { question: &question, route, tried, until, host, target };
+    let target = target.ok_or(ProxyError::BadRequest(Refusal::AboveRoot))?;
+    let delivering = DeliveryState { question: &question, route, tried, until, host, target };
     let (mut response, _) = deliver(proxy, parts, body, from, delivering, record).await?;
     responses::protect_cookies(response.headers_mut());
     Ok(response)

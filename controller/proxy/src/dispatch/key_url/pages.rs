@@ -3,7 +3,7 @@
 //! `framers` are the other origins that may frame a page. With `None`, not even its own origin may.
 
 use super::responses::frame_ancestors;
-use crate::http::page::{Sign, escape, page, page_with_form};
+use crate::http::page::{PageIcon, escape, page, page_with_form};
 use crate::http::response;
 use bytes::Bytes;
 use hyper::header::{self, HeaderValue};
@@ -51,7 +51,7 @@ pub(super) fn logout(framers: Option<&[String]>) -> Response<Bytes> {
 }
 
 pub(super) fn logged_out() -> Response<Bytes> {
-    let text = page("You are logged out", "You need a link to open this session again.", Sign::Ended);
+    let text = page("You are logged out", "You need a link to open this session again.", PageIcon::Ended);
     response::own(StatusCode::OK, text, response::HTML)
 }
 
@@ -69,7 +69,7 @@ fn respond(
     framers: Option<&[String]>,
 ) -> Response<Bytes> {
     let mut response =
-        response::own(status, page_with_form(title, advice, Sign::Blank, form), response::HTML);
+        response::own(status, page_with_form(title, advice, PageIcon::Blank, form), response::HTML);
     let policy = framers.map_or(HeaderValue::from_static("frame-ancestors 'none'"), frame_ancestors);
     response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
     // Use `strict-origin`, since with `no-referrer` the form would send `Origin: null`.

@@ -4,7 +4,7 @@ use super::access::{Access, Action};
 use crate::http::cookie::{self, Jar};
 use crate::http::cookie_scope::confine_to_host;
 use crate::http::headers::{mentions, remove_values};
-use crate::http::response::{self, Own};
+use crate::http::response::{self, ProxyError};
 use crate::routing::route_table::Valid;
 use bytes::Bytes;
 use hyper::header::{self, HeaderMap, HeaderValue};
@@ -16,9 +16,9 @@ pub(super) fn logged_in(
     valid: &Valid,
     jar: Jar,
     navigates: bool,
-) -> Result<Response<Bytes>, Own> {
+) -> Result<Response<Bytes>, ProxyError> {
     let mut response = if navigates {
-        let url = HeaderValue::from_bytes(access.clean_url().as_bytes()).map_err(|_| Own::Unknown)?;
+        let url = HeaderValue::from_bytes(access.clean_url().as_bytes()).map_err(|_| ProxyError::Unknown)?;
         response::redirect(StatusCode::SEE_OTHER, url)
     } else {
         response::own(StatusCode::NO_CONTENT, String::new(), response::TEXT)
@@ -59,7 +59,7 @@ pub(super) fn frame_ancestors(allowed: &[String]) -> HeaderValue {
 }
 
 /// Makes a request unconditional. After a 304 the browser could keep a stale `frame-ancestors`.
-pub(super) fn ask_for_whole(request: &mut HeaderMap) {
+pub(super) fn make_unconditional(request: &mut HeaderMap) {
     request.remove(header::IF_NONE_MATCH);
     request.remove(header::IF_MODIFIED_SINCE);
 }

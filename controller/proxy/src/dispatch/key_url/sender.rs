@@ -31,7 +31,7 @@ pub(super) fn is_for_tab(parts: &Parts) -> bool {
 
 /// Returns true if the response is certainly for a frame in another origin's page.
 pub(super) fn is_for_foreign_frame(parts: &Parts) -> bool {
-    !is_for_tab(parts) && !is_passed_on(parts) && !has(parts, "sec-fetch-site", "same-origin")
+    !is_for_tab(parts) && !is_from_service_worker(parts) && !has(parts, "sec-fetch-site", "same-origin")
 }
 
 /// Returns whether the request is a `GET` navigation, excluding prefetches, which a page can cause unseen.
@@ -40,7 +40,7 @@ pub(super) fn is_visit(parts: &Parts) -> bool {
 }
 
 /// Returns whether the request is a navigation relayed by a service worker, and so may be for a frame.
-pub(super) fn is_passed_on(parts: &Parts) -> bool {
+pub(super) fn is_from_service_worker(parts: &Parts) -> bool {
     let is_preload = parts.headers.contains_key("service-worker-navigation-preload");
     navigates(parts) && (has(parts, "sec-fetch-dest", "empty") || (is_preload && !is_for_tab(parts)))
 }
@@ -51,7 +51,7 @@ pub(super) fn is_anonymous(parts: &Parts) -> bool {
 }
 
 pub(super) fn may_use_cookie(parts: &Parts, origin: &str) -> bool {
-    if is_passed_on(parts) && !has_true_sender(parts, origin) {
+    if is_from_service_worker(parts) && !can_trust_sender(parts, origin) {
         return false;
     }
     if parts.headers.contains_key(header::ORIGIN) || parts.headers.contains_key(header::UPGRADE) {
@@ -63,7 +63,7 @@ pub(super) fn may_use_cookie(parts: &Parts, origin: &str) -> bool {
 }
 
 /// Returns whether `Origin` and `Sec-Fetch-Site` can be trusted in a navigation through a service worker.
-fn has_true_sender(parts: &Parts, origin: &str) -> bool {
+fn can_trust_sender(parts: &Parts, origin: &str) -> bool {
     let referer = parts.headers.get(header::REFERER).and_then(|referer| referer.to_str().ok());
     let is_like_chromium = has(parts, "sec-fetch-mode", "navigate") && has(parts, "sec-fetch-dest", "empty");
     // Accept the login page's cookie in place of `Referer`, or a browser that never sends one would be stuck.

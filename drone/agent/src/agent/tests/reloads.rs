@@ -26,7 +26,7 @@ fn a_reload_waits_until_a_start_has_reached_its_guard() {
     assert!(!exits(script.created("ba")));
     assert!(!exits(script.observe("ba", Observation::Starting).after(20_000).step(Input::Leave)));
     assert!(exits(script.observe("ba", Observation::Started)));
-    assert!(script.agent.has_left());
+    assert!(script.agent.exits_for_reload());
 }
 
 #[test]

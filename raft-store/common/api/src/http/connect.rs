@@ -40,21 +40,21 @@ pub struct ConnectRequest {
     #[serde(default)]
     #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
-    /// Ours: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
+    /// Extension: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
     /// By default 40 s, which outlasts the default grace period; capped at two minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
-    /// Ours: how long the connection token is valid, in milliseconds; by default an hour.
+    /// Extension: how long the connection token is valid, in milliseconds; by default an hour.
     /// Rejected if the backend has a static token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
     pub token_ttl_ms: Option<u64>,
-    /// Ours: the template to start if the key is free, in place of `spawn_config`.
+    /// Extension: the template to start if the key is free, in place of `spawn_config`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::TemplateName>)]
     pub template: Option<String>,
-    /// Ours: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with a `key_domain`.
+    /// Extension: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with a `key_domain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
     pub key_url_ttl_ms: Option<u64>,
@@ -144,40 +144,40 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = Option<schemas::Subdomain>)]
     pub subdomain: Option<String>,
-    /// Ours: schedule only on drones with these labels.
+    /// Extension: schedule only on drones with these labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
-    /// Ours: time between SIGTERM and SIGKILL in a requested termination; by default 30.
+    /// Extension: time between SIGTERM and SIGKILL in a requested termination; by default 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
-    /// Ours: how long a requested termination waits for open connections before SIGTERM; by default 10 in
+    /// Extension: how long a requested termination waits for open connections before SIGTERM; by default 10 in
     /// a template, and otherwise 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub drain_seconds: Option<u32>,
-    /// Ours: a backend that is not ready within this time after starting is terminated; by default 300.
+    /// Extension: a backend that is not ready within this time after starting is terminated; by default 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Ours: the readiness check; by default that of `probe_as_visitor`, or else any HTTP response to `HEAD /`.
+    /// Extension: the readiness check; by default that of `probe_as_visitor`, or else any HTTP response to `HEAD /`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
-    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's lease expiry.
+    /// Extension: the longest time for which a dead machine blocks the key; by default the cluster's lease expiry.
     /// A value above the cluster's maximum TTL is lowered to that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
-    /// Ours: a ready backend that fails this check is terminated.
+    /// Extension: a ready backend that fails this check is terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
-    /// Ours: whether HTTP probes look like a visitor's requests, with a host name of the key and the proxy's
+    /// Extension: whether HTTP probes look like a visitor's requests, with a host name of the key and the proxy's
     /// headers. Without `ready`, the backend is then ready once `GET /` returns a status below 500 other than
     /// 400 and 421. By default true in a template, and otherwise false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub probe_as_visitor: Option<bool>,
-    /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.
+    /// Extension: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`.
     #[serde(
         default,
         skip_serializing_if = "Option::is_none",
@@ -185,10 +185,10 @@ pub struct SpawnConfig {
     )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
-    /// Ours: the operations that the backend may request on its socket. `alarm` is only for templates.
+    /// Extension: the operations that the backend may request on its socket. `alarm` is only for templates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<Permission>,
-    /// Ours, only for templates: the destinations that the backend may connect to. It then starts only on a
+    /// Extension, only for templates: the destinations that the backend may connect to. It then starts only on a
     /// drone with `--isolate-backends`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Egress>,
@@ -298,34 +298,34 @@ pub struct ConnectResponse {
     pub status_url: String,
     /// The drone that the backend runs on.
     pub drone: Option<String>,
-    /// Ours: the key, with a generated name if the request had none.
+    /// Extension: the key, with a generated name if the request had none.
     #[serde(default)]
     #[schema(required = true)]
     pub key: KeyConfig,
-    /// Ours: the fencing token of the acquisition.
+    /// Extension: the fencing token of the acquisition.
     #[serde(default)]
     #[schema(required = true)]
     pub fencing_token: u64,
-    /// Ours: the address of a ready backend.
+    /// Extension: the address of a ready backend.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
-    /// Ours: the TTL of the key in milliseconds, as set by the connect request that started the backend.
+    /// Extension: the TTL of the key in milliseconds, as set by the connect request that started the backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Ours: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
+    /// Extension: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_expires_at_ms: Option<u64>,
-    /// Ours: echoes the `template` of the request.
+    /// Extension: echoes the `template` of the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
-    /// Ours: a URL that belongs to the key, and starts the template whenever the key is free.
+    /// Extension: a URL that belongs to the key, and starts the template whenever the key is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url: Option<String>,
-    /// Ours: when the key URL expires, in milliseconds of cluster time.
+    /// Extension: when the key URL expires, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url_expires_at: Option<u64>,
-    /// Ours: set if the backend has the key's files.
+    /// Extension: set if the backend has the key's files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesConfig>,
 }

@@ -8,9 +8,9 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
 /// The last problem that was logged for each controller's URL, and when.
 #[derive(Debug, Default)]
-pub(super) struct Complaints(BTreeMap<String, (String, Instant)>);
+pub(super) struct LoggedProblems(BTreeMap<String, (String, Instant)>);
 
-impl Complaints {
+impl LoggedProblems {
     /// Returns whether `problem` should be logged now, and if so records it as logged.
     pub(super) fn is_due(&mut self, url: &str, problem: &str, now: Instant) -> bool {
         self.0.retain(|_, (_, logged_at)| now.duration_since(*logged_at) < REPEAT_AFTER);
@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn a_lasting_problem_is_due_once_a_minute_for_each_controller() {
-        let mut complaints = Complaints::default();
+        let mut complaints = LoggedProblems::default();
         let start = Instant::now();
         assert!(complaints.is_due("a", "refused", start) && complaints.is_due("b", "refused", start));
         assert!(!complaints.is_due("a", "refused", start + REPEAT_AFTER / 2));

@@ -14,7 +14,7 @@ pub use socket::{
 };
 pub use trial::{Acceptance, try_as_drone};
 
-use complaints::Complaints;
+use complaints::LoggedProblems;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::credentials::TLS_ONLY_HEADER;
@@ -45,7 +45,7 @@ pub struct Discovery {
     http: reqwest::Client,
     tls: ClientTls,
     members: Members,
-    complaints: Mutex<Complaints>,
+    complaints: Mutex<LoggedProblems>,
     /// How long to wait for a better controller after a recently failed one has responded.
     fallback_timeout: Mutex<Duration>,
 }

@@ -139,11 +139,11 @@ impl SendQueue {
         if std::mem::take(&mut self.wants_ping) || self.window.needs_ping(now) {
             return Some(Frame::Ping(self.window.ping(now)));
         }
-        if self.window.is_full(now) { None } else { self.next_regardless(now) }
+        if self.window.is_full(now) { None } else { self.next_past_window(now) }
     }
 
     /// Returns the next frame even if the window is full, to drain a socket that is about to close.
-    pub fn next_regardless(&mut self, now: Instant) -> Option<Frame> {
+    pub fn next_past_window(&mut self, now: Instant) -> Option<Frame> {
         let is_late = |message: &Outgoing| message.deadline.is_some_and(|deadline| now >= deadline);
         for waiting in &mut self.lanes {
             while waiting.messages.front().is_some_and(is_late) {

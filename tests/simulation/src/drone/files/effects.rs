@@ -201,7 +201,7 @@ impl KeyTask {
         let put = move |world: &mut World| {
             let it = &world.machines[self.machine];
             let as_of_ms = (it.wall_ms + it.boot_ms(world.now_ns())).max(0).cast_unsigned();
-            let id = self.state(world).name_save(generation, parent, as_of_ms);
+            let id = self.state(world).next_save_id(generation, parent, as_of_ms);
             let save = Save { id, kind, as_of_ms, bytes: writes.len() as u64, files: 1 };
             observe(|it| it.files_follow_their_key.uploaded(self.key, id, &writes));
             observe(|it| it.alarms_are_done.uploaded(self.key, id, &writes));

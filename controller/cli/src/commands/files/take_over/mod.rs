@@ -7,7 +7,7 @@ pub(crate) mod losses;
 
 use super::args::TakeOverArgs;
 use super::store::{self, Access};
-use crate::commands::cluster::when_done;
+use crate::commands::cluster::retry_until_done;
 use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, confirm};
@@ -76,7 +76,7 @@ pub(super) async fn run(
     if !yes {
         ask()?;
     }
-    let taken = when_done(|| client.take_over_files_with(url, accept_loss)).await?;
+    let taken = retry_until_done(|| client.take_over_files_with(url, accept_loss)).await?;
     let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
     out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
     if accept_loss && taken.url == CLUSTER_STORE {
@@ -85,7 +85,7 @@ pub(super) async fn run(
     // The take-over has succeeded, so a failed listing must not fail the command.
     let stores = client.files_stores().await.unwrap_or_default();
     for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
-        out.note(&not_taken(other));
+        out.note(&take_over_hint(other));
     }
     if taken.url == CLUSTER_STORE
         && taken.epoch.is_some()
@@ -118,7 +118,7 @@ pub(crate) async fn has_only_built_in(client: &Client) -> bool {
 }
 
 /// Returns a note on how to take over `store`, which this run has not taken over.
-pub(crate) fn not_taken(store: &FilesStoreInfo) -> String {
+pub(crate) fn take_over_hint(store: &FilesStoreInfo) -> String {
     let url = clean(&store.url);
     let when = if store.drones == 0 && url != CLUSTER_STORE { " once a drone offers it" } else { "" };
     format!("{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}")
@@ -139,7 +139,7 @@ async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError
 
 /// Prints the keys that the take-over would roll back to an earlier save.
 async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
-    let plan = when_done(|| client.prepare_files_take_over()).await?;
+    let plan = retry_until_done(|| client.prepare_files_take_over()).await?;
     if let Some(text) = losses::text(&plan, &records(client).await?) {
         out.note(&text);
         if !has_backup {

@@ -33,7 +33,7 @@ pub(super) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let scratch = ScratchDir::new()?;
-    let layout = stand_in(installed, args.settings.as_deref(), scratch.path()).await?;
+    let layout = scratch_layout(installed, args.settings.as_deref(), scratch.path()).await?;
     let machine = Machine::read(&layout)?.ok_or_else(|| {
         CliError::Failed(
             "this machine is not part of a cluster; pass --settings with the archive from `holdfast machines \
@@ -82,7 +82,11 @@ pub(super) async fn run(
 }
 
 /// Builds a layout under `scratch`, from the `saved` archive or else this machine's settings and backups.
-async fn stand_in(installed: &Layout, saved: Option<&Path>, scratch: &Path) -> Result<Layout, CliError> {
+async fn scratch_layout(
+    installed: &Layout,
+    saved: Option<&Path>,
+    scratch: &Path,
+) -> Result<Layout, CliError> {
     let mut layout = Layout {
         settings: installed.settings.clone(),
         data: scratch.join("lib"),

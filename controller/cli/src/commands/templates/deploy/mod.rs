@@ -13,7 +13,7 @@ use crate::commands::files::store::Access;
 use crate::common::format::named;
 use crate::common::{CliError, Out, confirm};
 use crate::rollout::decisions::TemplateKey;
-use crate::rollout::many_keys::Watching;
+use crate::rollout::many_keys::WatchMode;
 use crate::rollout::{Restarter, StartTimeout};
 use files::TrialFiles;
 use holdfast_api::defaults::PROBE;
@@ -140,18 +140,18 @@ pub(crate) async fn run(
     {
         Err(CliError::Failed(text)) => Err(CliError::Failed(text + &restarter.pinned_report().await)),
         Err(error) => Err(error),
-        Ok(trial::Tried::Released) if when_idle => {
+        Ok(trial::TrialOutcome::Released) if when_idle => {
             report(client.template(&name).await?.version, "released", &format!("released; {LEFT_RUNNING}"))
         }
-        Ok(trial::Tried::Later(version)) if when_idle => {
+        Ok(trial::TrialOutcome::Later(version)) if when_idle => {
             let text =
                 format!("on trial: the next start tries it, and releases it if it works; {LEFT_RUNNING}");
             report(version, "on_trial", &text)
         }
-        Ok(trial::Tried::Released) => {
+        Ok(trial::TrialOutcome::Released) => {
             spread(&restarter, Change::Released { previous: history.current }).await
         }
-        Ok(trial::Tried::Later(version)) => {
+        Ok(trial::TrialOutcome::Later(version)) => {
             let text =
                 "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
             report(version, "on_trial", text)
@@ -305,7 +305,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     }
     let config = TemplateConfig::of_shown(config);
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
-    let watching = if config.has_own_data() { Watching::BeforeNext } else { Watching::Meanwhile };
+    let watching = if config.has_own_data() { WatchMode::BeforeNext } else { WatchMode::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
     // Keys that were already failing are not blamed on a version, but a rollback must fix at least one.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;

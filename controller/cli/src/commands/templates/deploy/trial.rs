@@ -16,7 +16,7 @@ use std::time::Instant;
 
 const KEYS_MAX: usize = 3;
 
-pub(super) enum Tried {
+pub(super) enum TrialOutcome {
     Released,
     /// The version stays on trial until a key next starts.
     Later(u64),
@@ -32,7 +32,7 @@ pub(super) async fn run(
     try_key: Option<KeyConfig>,
     spares_running: bool,
     last_files: &mut Option<TrialFiles>,
-) -> Result<Tried, CliError> {
+) -> Result<TrialOutcome, CliError> {
     let Restarter { client, name, out, .. } = restarter;
     let mut known = restarter.keys(history, None).await?;
     let tried = TemplateConfig::of_shown(&config);
@@ -49,7 +49,7 @@ pub(super) async fn run(
     let keys = candidates(&known, chosen, try_key);
     let request = TrialRequest::new(config);
     if keys.is_empty() {
-        return Ok(Tried::Later(match pending {
+        return Ok(TrialOutcome::Later(match pending {
             Some(trial) => trial.version,
             None => client.start_trial(name, &request).await?.version,
         }));
@@ -80,7 +80,7 @@ pub(super) async fn run(
             continue;
         };
         if verdict.state == TemplateVersionState::Released {
-            return Ok(Tried::Released);
+            return Ok(TrialOutcome::Released);
         }
         let Some(id) = verdict.backend else {
             return Err(CliError::Failed(format!(

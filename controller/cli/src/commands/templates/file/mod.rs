@@ -76,7 +76,7 @@ impl TemplateFile {
     /// Prints the controller's warnings, and warns of settings that TOML parsed as variables or labels.
     pub(super) fn warn(&self, warnings: &[String], out: &Out) {
         let located = warnings.iter().map(|warning| self.locate(warning).unwrap_or_else(|| clean(warning)));
-        located.chain(self.swallowed_settings()).for_each(|warning| out.note(&format!("warning: {warning}")));
+        located.chain(self.misplaced_settings()).for_each(|warning| out.note(&format!("warning: {warning}")));
     }
 
     fn locate(&self, message: &str) -> Option<String> {
@@ -85,7 +85,7 @@ impl TemplateFile {
     }
 
     /// Finds settings misplaced in `executable.env` or `labels`, where the controller accepts any name.
-    fn swallowed_settings(&self) -> Vec<String> {
+    fn misplaced_settings(&self) -> Vec<String> {
         let tables = [("executable.env", "is read as a variable"), ("labels", "is read as a label")];
         let problems = tables.into_iter().flat_map(|(table, text)| {
             let fields = FieldPath::resolve(table, &self.config).children(&self.config);
@@ -175,7 +175,7 @@ mod tests {
         let file =
             TemplateFile::parse("app", &format!("[executable.env]\n{variables}ttl_ms = '6s'")).unwrap();
         assert!(
-            file.swallowed_settings().concat().starts_with("app, line 50002: executable.env.ttl_ms is read")
+            file.misplaced_settings().concat().starts_with("app, line 50002: executable.env.ttl_ms is read")
         );
         assert!(began.elapsed().as_secs() < 20, "{:?}", began.elapsed());
     }
@@ -273,13 +273,13 @@ mod tests {
         let said = located(text, "body is not JSON: expected value");
         assert!(said.starts_with("app, line 4: ready.pool: ") && said.ends_with("first table"), "{said}");
         let text = "[labels]\npool = 'p'\n[executable.env]\nA = '1'\nmax_idle_seconds = '5m'";
-        let warnings = TemplateFile::parse("app", text).unwrap().swallowed_settings();
+        let warnings = TemplateFile::parse("app", text).unwrap().misplaced_settings();
         assert_eq!(warnings.len(), 1, "{warnings:?}");
         assert!(
             warnings[0].starts_with("app, line 5: executable.env.max_idle_seconds is read as a variable")
         );
         let limit = TemplateFile::parse("app", "[executable.env]\nmemory_limit_bytes = '1GiB'").unwrap();
-        assert!(limit.swallowed_settings()[0].ends_with("below [executable.resource_limits]"));
+        assert!(limit.misplaced_settings()[0].ends_with("below [executable.resource_limits]"));
     }
 
     #[test]
