@@ -89,7 +89,7 @@ async fn progress_is_shown_on_a_terminal_and_only_there() {
 
 #[test]
 fn each_error_code_has_a_row_that_says_what_to_do() {
-    let source = include_str!("../../raft-store/common/api/src/error.rs");
+    let source = include_str!("../../controller/api/src/error.rs");
     let (_, variants) = source.split_once("pub enum ApiErrorKind {").unwrap();
     let lines = variants.lines().take_while(|line| *line != "}");
     let names = lines.filter_map(|line| line.trim().strip_suffix(','));

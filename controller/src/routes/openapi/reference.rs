@@ -5,7 +5,7 @@ use serde_json::Value;
 
 const HEAD: &str = "# HTTP reference
 
-<!-- Made by `make reference` from controller/src/routes/openapi and the types of raft-store/common/api. Change those, not this file. -->
+<!-- Made by `make reference` from controller/src/routes/openapi and the types of controller/api. Change those, not this file. -->
 
 Each controller serves this description as OpenAPI 3.1 at `/ctrl/openapi.json`. [sockets.md](sockets.md) describes the messages
 on the WebSockets.";
