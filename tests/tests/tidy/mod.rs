@@ -291,6 +291,19 @@ fn crates_use_only_what_is_below_them() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
+#[test]
+fn raft_store_uses_no_crate_outside_its_folder() {
+    let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let is_inside = |name: &str| workspace.contains(&format!("\n{name} = {{ path = \"raft-store"));
+    for (path, manifest) in files().iter().filter(|(path, _)| path.starts_with("raft-store/")) {
+        if path.ends_with("/Cargo.toml") {
+            let mut used = dependencies(&manifest.replace("[dev-dependencies]", "[skipped]"));
+            used.retain(|name| name.starts_with("holdfast-") && !is_inside(name));
+            assert!(used.is_empty(), "{path} uses {used:?}");
+        }
+    }
+}
+
 /// The anchor that a heading gets where Markdown is shown.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
