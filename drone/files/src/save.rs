@@ -1,26 +1,26 @@
 //! Saves that pause no backend: of a directory without writers, of an archive, and of another save.
 
+use crate::archive::import::import;
+use crate::budget::progress::Progress;
 use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
+use crate::capture::exclude::Exclude;
+use crate::capture::live::{AssumedUnchanged, LiveFiles};
+use crate::capture::tracker::{Purpose, Tracker};
+use crate::capture::update::{apply, attach_by_path};
 use crate::capture::{Capture, cost};
-use crate::catalog::{Catalog, Inventory};
-use crate::chunk::{BULK_BYTES, Object};
-use crate::error::{FilesError, Result};
-use crate::exclude::Exclude;
-use crate::fetch::Fetched;
-use crate::finish::{Content, finish, finish_tree};
-use crate::format1;
-use crate::history::{DELETION_TEXT, deletion_marker};
-use crate::import::import;
-use crate::live::{AssumedUnchanged, LiveFiles};
-use crate::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
-use crate::objects::ObjectName;
-use crate::packer::Packer;
-use crate::progress::Progress;
+use crate::format::catalog::{Catalog, Inventory};
+use crate::format::chunk::{BULK_BYTES, Object};
+use crate::format::format1;
+use crate::format::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
+use crate::format::tree::Tree;
 use crate::store::KeyStore;
-use crate::tracker::{Purpose, Tracker};
-use crate::tree::Tree;
-use crate::update::{apply, attach_by_path};
-use crate::upload::SaveWriter;
+use crate::store::error::{FilesError, Result};
+use crate::store::objects::ObjectName;
+use crate::transfer::fetch::Fetched;
+use crate::transfer::finish::{Content, finish, finish_tree};
+use crate::transfer::history::{DELETION_TEXT, deletion_marker};
+use crate::transfer::packer::Packer;
+use crate::transfer::upload::SaveWriter;
 use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
 use std::io::{self, Read};
 use std::path::Path;
@@ -173,7 +173,9 @@ fn read_all(
     let is_bulk = cost(&tracker, &tracker.changes.unread) > BULK_BYTES;
     let mut capture = Capture::new(&mut tracker, &mut catalog, None);
     if !is_listed || !yielding(is_bulk, || capture.read_all(packer))? {
-        return Err(tracker.failed(crate::tracker::ROOT, io::Error::other("it has changed meanwhile")));
+        return Err(
+            tracker.failed(crate::capture::tracker::ROOT, io::Error::other("it has changed meanwhile"))
+        );
     }
     let Capture { contents, differing, .. } = capture;
     if let Some(AssumedUnchanged { inodes, pool, .. }) = believed {

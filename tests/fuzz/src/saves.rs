@@ -86,7 +86,7 @@ fn manifest(input: &[u8]) -> Option<Vec<u8>> {
     Some([&b"HFFILES\n"[..], blake3::hash(&checked).as_bytes(), &checked, &tail].concat())
 }
 
-/// Makes a store whose key has this manifest. The head of `drone/files/src/store.rs` gives the names.
+/// Makes a store whose key has this manifest. The head of `drone/files/src/store/mod.rs` gives the names.
 fn store(dir: &Path, manifest: &[u8]) -> KeyStore {
     let key_hash = blake3::hash(&[&5u64.to_le_bytes()[..], b"space", b"key"].concat()).to_hex();
     let folder = dir.join(format!("keys/key-{}", &key_hash[..32]));

@@ -1,4 +1,4 @@
-//! A model of a capture without a stop, by the rules of `drone/files/src/capture.rs`.
+//! A model of a capture without a stop, by the rules of `drone/files/src/capture/mod.rs`.
 //!
 //! A program writes to two files, one write after the other, by system calls and through mappings. A capture
 //! that succeeds must have the first so many writes, each whole, and among them all that preceded it. A stop

@@ -2,17 +2,17 @@
 
 use super::source::{CodeSource, SourceEntry, unreadable};
 use crate::budget::SAVES;
-use crate::catalog::{Catalog, Inventory, Part, ROOT_ID, Record, SavedId};
-use crate::chunk::{Extent, hash};
-use crate::disk::read_blocks;
-use crate::error::Result;
-use crate::finish::{finish, finish_pages};
-use crate::manifest::NewSave;
-use crate::packer::Packer;
-use crate::progress::Progress;
+use crate::budget::progress::Progress;
+use crate::format::catalog::{Catalog, Inventory, Part, ROOT_ID, Record, SavedId};
+use crate::format::chunk::{Extent, hash};
+use crate::format::manifest::NewSave;
+use crate::format::tree::{Kind, Node, check_data};
 use crate::store::KeyStore;
-use crate::tree::{Kind, Node, check_data};
-use crate::upload::SaveWriter;
+use crate::store::error::Result;
+use crate::transfer::disk::read_blocks;
+use crate::transfer::finish::{finish, finish_pages};
+use crate::transfer::packer::Packer;
+use crate::transfer::upload::SaveWriter;
 use holdfast_types::files::{Save, SaveFormat};
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Metadata};

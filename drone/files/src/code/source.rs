@@ -1,8 +1,8 @@
 //! Lists the code in a directory, and checks its limits before anything is uploaded.
 
 use super::rules::{IGNORE_FILE, IgnoreFile, Inclusion, inclusion, points_outside};
-use crate::error::{FilesError, Result};
-use crate::tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, Kind, NAMES_BYTES_MAX, is_valid_name};
+use crate::format::tree::{DATA_BYTES_MAX, DEPTH_MAX, ENTRIES_MAX, Kind, NAMES_BYTES_MAX, is_valid_name};
+use crate::store::error::{FilesError, Result};
 use holdfast_types::written::read_text;
 use std::fmt::Display;
 use std::fs::{self, DirEntry, File};

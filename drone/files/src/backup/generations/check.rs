@@ -1,0 +1,139 @@
+//! Checks that a key's saves can be restored, and repairs their objects from another store.
+
+use crate::budget::progress::Progress;
+use crate::budget::{DOWNLOADS, blocking};
+use crate::format::chunk::{Chunk, Object};
+use crate::format::manifest::{DAMAGE_ADVICE, Listing, Manifest};
+use crate::store::KeyStore;
+use crate::store::error::{FilesError, Result};
+use crate::store::objects::ObjectName;
+use bytes::Bytes;
+use holdfast_types::files::SaveId;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+/// Moves a `Damaged` error into the inner result. Other errors stay in the outer result.
+pub(super) fn finding<T>(result: Result<T>) -> Result<Result<T, String>> {
+    match result {
+        // Strip the advice, which applies only to the cluster's own store.
+        Err(FilesError::Damaged(why)) => Ok(Err(why.trim_end_matches(DAMAGE_ADVICE).to_owned())),
+        other => other.map(Ok),
+    }
+}
+
+#[derive(Default)]
+pub(super) struct SavesRead {
+    pub damage: BTreeMap<SaveId, String>,
+    pub repaired_objects: u64,
+    /// The offsets of the verified chunks in each object, so that a shared object is read only once.
+    verified: HashMap<ObjectName, HashSet<u32>>,
+}
+
+impl KeyStore {
+    /// Fails unless the key's sorted listing has every object of the save, with the right size.
+    pub(super) fn check_listed(&self, manifest: &Manifest, listing: &[(ObjectName, u64)]) -> Result<()> {
+        let mut objects = manifest.slots.iter().flatten();
+        match objects.find(|object| listing.binary_search(&(object.name(), object.size())).is_err()) {
+            Some(object) => Err(FilesError::Damaged(format!(
+                "the object {}/{} is missing or has the wrong size",
+                self.folder.path(),
+                object.name()
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the manifest of a save, and checks it as [`Self::check_listed`] does.
+    pub(super) async fn listed_save(&self, id: SaveId, listing: &[(ObjectName, u64)]) -> Result<Manifest> {
+        let manifest = self.manifest(id).await?;
+        self.check_listed(&manifest, listing).map(|()| manifest)
+    }
+
+    /// Reads the saves `ids` in full, and returns the cause for each unrestorable one. Writes nothing.
+    pub async fn damage_in(&self, ids: BTreeSet<SaveId>) -> Result<BTreeMap<SaveId, String>> {
+        Ok(self.read_saves(ids, None).await?.damage)
+    }
+
+    /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
+    pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
+        let mut read = SavesRead::default();
+        // Read the oldest save first: it uses the most of a shared object, so that is read only once.
+        for id in ids {
+            if let Err(why) = finding(self.read_in_full(id, source, &mut read).await)? {
+                read.damage.insert(id, why);
+            }
+        }
+        if read.repaired_objects > 0 {
+            // Recheck the damaged saves: repairing a later save may have restored an earlier save's listing.
+            for id in Vec::from_iter(read.damage.keys().copied()) {
+                if finding(self.read_in_full(id, source, &mut read).await)?.is_ok() {
+                    read.damage.remove(&id);
+                }
+            }
+        }
+        Ok(read)
+    }
+
+    async fn read_in_full(&self, id: SaveId, source: Option<&Self>, read: &mut SavesRead) -> Result<()> {
+        let objects = match (self.chunks_and_pages(id).await, source) {
+            (Err(damage @ FilesError::Damaged(_)), Some(source)) => {
+                source.chunks_and_pages(id).await.map_err(|_| damage)?
+            }
+            (objects, _) => objects?,
+        };
+        let mut result = Ok(());
+        for (object, chunks) in objects {
+            let name = object.name();
+            if read.verified.get(&name).is_some_and(|good| chunks.iter().all(|it| good.contains(&it.offset)))
+                && name.save != id
+            {
+                continue;
+            }
+            if let Err(why) = finding(self.good_object(id, &object, &chunks).await)? {
+                let replacement = match source {
+                    Some(source) => source.good_object(id, &object, &chunks).await.ok(),
+                    None => None,
+                };
+                let Some(bytes) = replacement else {
+                    result = Err(FilesError::Damaged(why));
+                    continue;
+                };
+                self.put(name, vec![bytes]).await?;
+                read.repaired_objects += 1;
+            }
+            read.verified.entry(name).or_default().extend(chunks.iter().map(|chunk| chunk.offset));
+        }
+        result
+    }
+
+    /// Returns each object of a save with the chunks that the save uses in it. The manifest is last.
+    async fn chunks_and_pages(&self, id: SaveId) -> Result<Vec<(Object, Vec<Chunk>)>> {
+        let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
+        let (manifest, mut catalog) = self.catalog(id, &transfer).await?;
+        blocking(move || {
+            let mut by_slot: HashMap<u32, Vec<Chunk>> = HashMap::new();
+            let mut add = |chunk: Chunk| by_slot.entry(chunk.slot).or_default().push(chunk);
+            catalog.stored_pages().for_each(&mut add);
+            catalog.each_item(|item| item.extent().into_iter().for_each(|extent| add(extent.chunk)))?;
+            let slots = (0..).zip(&manifest.slots);
+            let mut objects: Vec<(Object, Vec<Chunk>)> = slots
+                .filter_map(|(slot, object)| Some(((*object)?, by_slot.remove(&slot).unwrap_or_default())))
+                .collect();
+            objects.sort_by_key(|(object, _)| object.name() == manifest.name());
+            Ok(objects)
+        })
+        .await
+    }
+
+    /// Reads an object, and verifies the parts that the save `id` uses.
+    async fn good_object(&self, id: SaveId, object: &Object, chunks: &[Chunk]) -> Result<Bytes> {
+        let bytes = self.get(object.name(), None).await?;
+        self.check_object(object, &bytes, chunks)?;
+        if object.name() == (ObjectName { save: id, part: 0 })
+            && let Listing::Whole { range, hash } = self.manifest_of(id, &bytes).await?.listing
+            && bytes.get(range).is_none_or(|tree| blake3::hash(tree) != hash)
+        {
+            return Err(self.damaged(object.name(), "the checksum of its tree does not match"));
+        }
+        Ok(bytes)
+    }
+}

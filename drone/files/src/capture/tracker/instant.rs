@@ -1,0 +1,64 @@
+//! Proves that the mirror matched the directory at one instant, although the writers keep running.
+//!
+//! The mirror's stamps were read one after the other. If every change from then on moves a stamp, and a
+//! second refresh finds that none has moved, then all of them were current when that refresh began.
+
+use super::Tracker;
+use super::dirs::{Dirs, Lookup};
+use super::refresh::{Pace, Purpose};
+use super::stamp::has_fine_times;
+use crate::format::tree::Kind;
+use crate::store::error::Result;
+use crate::transfer::disk::names;
+use holdfast_types::files::WATCHED_ENTRIES_MIN;
+
+impl Tracker {
+    /// Ensures that any later system call that changes an inode moves its stamp. Returns false if that would
+    /// take more than a clock tick, or if the mirror is already stale.
+    pub fn settle_stamps(&mut self, pace: Pace<'_>) -> Result<bool> {
+        if !self.is_complete() {
+            return Ok(false);
+        }
+        if *self.has_fine_times.get_or_insert_with(|| has_fine_times(&self.dir)) {
+            return Ok(true);
+        }
+        let mut stamps = self.candidates.union(&self.changes.dirty).map(|&id| self.mirror[id].stamp);
+        let are_old = stamps.all(|stamp| {
+            stamp.outlast();
+            !stamp.is_fresh()
+        });
+        // Refresh again: a directory listed in the same tick as its stamp may have changed unnoticed.
+        Ok(are_old && self.is_current(pace)?)
+    }
+
+    /// Refreshes the mirror, and returns true if nothing has changed.
+    pub fn is_current(&mut self, pace: Pace<'_>) -> Result<bool> {
+        let moves = self.moves();
+        let is_current =
+            self.finish_renames()? && self.refresh(Purpose::Update, pace)? && self.moves() == moves;
+        // Clear the inotify shortage here too: the last few inodes get watches only while the backend is
+        // paused, which may never happen.
+        if is_current && !self.is_refused && (self.candidates.len() as u64) < WATCHED_ENTRIES_MIN {
+            self.shortage = None;
+        }
+        Ok(is_current)
+    }
+
+    /// Waits for renames that the mirror may have seen only half of. Returns false if a directory moved.
+    ///
+    /// A rename queues its two events before it unlocks its directories, and a listing waits for that lock.
+    fn finish_renames(&mut self) -> Result<bool> {
+        if self.renamed_in.is_empty() {
+            return Ok(true);
+        }
+        let mut dirs = Dirs::new(&self.dir)?;
+        for &id in &self.renamed_in {
+            if self.mirror.has(id) && self.mirror[id].kind() == Kind::Directory {
+                let Lookup::Open(dir) = dirs.open(&self.mirror, id)? else { return Ok(false) };
+                names(dir).map_err(|error| self.failed(id, error))?.next();
+            }
+        }
+        self.renamed_in.clear();
+        Ok(true)
+    }
+}

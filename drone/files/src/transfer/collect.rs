@@ -1,0 +1,123 @@
+//! Garbage collection: deletes a key's objects that no retained save needs.
+
+use crate::format::retention;
+use crate::store::KeyStore;
+use crate::store::error::{FilesError, Result};
+use crate::store::objects::ObjectName;
+use crate::transfer::history::{marked_deletion, saves_in};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::{SaveId, SaveKind};
+use std::collections::BTreeSet;
+
+/// How long an expired save's objects stay, so that a running download, export or restore can finish.
+const GRACE_MS: u64 = 60 * 60 * 1000;
+const DELETIONS_PER_OWNER_CHECK: usize = 100;
+/// The limit on concurrent deletions, which must keep up with a backend that is saved on every write.
+const DELETIONS_MAX: usize = 16;
+
+/// The objects that a garbage collection may delete.
+#[derive(Debug)]
+pub struct Garbage {
+    /// Manifests come first, so that an interrupted collection never leaves a manifest without its packs.
+    pub objects: Vec<ObjectName>,
+    /// The time until the next of the key's earlier saves expires, or `None` if none is retained.
+    pub more_in_ms: Option<u64>,
+}
+
+impl KeyStore {
+    /// Deletes the [garbage](Self::garbage) older than `anchor`, a save that was the key's latest at least an
+    /// hour ago, for as long as this cluster owns the store. Returns [`Garbage::more_in_ms`].
+    pub async fn collect(
+        &self,
+        anchor: SaveId,
+        named: &[SaveId],
+        cluster_id: &str,
+        epoch: u64,
+        now_ms: u64,
+        keep_ms: u64,
+    ) -> Result<Option<u64>> {
+        let garbage = self.garbage(anchor, named, now_ms.saturating_sub(GRACE_MS), keep_ms).await?;
+        for batch in garbage.objects.chunks(DELETIONS_PER_OWNER_CHECK) {
+            self.store.check_owner(cluster_id, epoch).await?;
+            self.delete_objects(batch.to_vec()).await?;
+        }
+        Ok(garbage.more_in_ms)
+    }
+
+    /// Deletes `objects`, manifests first, so that an interruption never leaves a manifest without packs.
+    pub async fn delete_objects(&self, objects: Vec<ObjectName>) -> Result<()> {
+        let (manifests, packs): (Vec<_>, Vec<_>) = objects.into_iter().partition(|object| object.part == 0);
+        for alike in [manifests, packs] {
+            let deletions: Vec<_> = alike.into_iter().map(|object| self.delete(object).boxed()).collect();
+            futures::stream::iter(deletions).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the objects older than the save `anchor` that neither it, nor a save that it keeps at
+    /// `as_of_ms`, nor a checkpoint (`named`) or later save needs. Read `named` after `anchor`'s commit.
+    pub async fn garbage(
+        &self,
+        anchor: SaveId,
+        named: &[SaveId],
+        as_of_ms: u64,
+        keep_ms: u64,
+    ) -> Result<Garbage> {
+        let listing = self.list().await?;
+        let present = saves_in(&listing);
+        let mut garbage: BTreeSet<_> = listing.iter().map(|it| it.0).filter(|it| it.save < anchor).collect();
+        let mut kept = if marked_deletion(&listing, anchor).is_some() {
+            Vec::new()
+        } else {
+            let manifest = self.manifest(anchor).await?;
+            garbage = &garbage - &manifest.objects().collect();
+            retention::kept(&manifest.save, &manifest.earlier, as_of_ms, keep_ms)
+        };
+        kept.retain(|(save, _)| present.contains(&save.id));
+        for (save, _) in &kept {
+            match self.spare(save.id, &mut garbage).await {
+                Err(FilesError::Damaged(_)) if save.kind == SaveKind::Delete => {}
+                // The damaged manifest may still be repaired, and can refer to any object up to its own save.
+                Err(FilesError::Damaged(_)) => garbage.retain(|object| object.save > save.id),
+                result => result?,
+            }
+        }
+        for &id in named {
+            match self.spare(id, &mut garbage).await {
+                Err(FilesError::Damaged(_)) if present.contains(&id) => {
+                    garbage.retain(|object| object.save > id)
+                }
+                // A cluster restored from a backup can name a checkpoint that has been deleted since.
+                Err(FilesError::Damaged(_)) => {}
+                result => result?,
+            }
+        }
+        // Spare the objects of later saves: if this collection is overdue, a restore may refer to a save that
+        // has expired since. Skip damaged manifests, which would otherwise block collection forever. Read
+        // only the first and last save of a generation, since the others need no further old objects.
+        let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
+        let ends =
+            later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);
+        let ends: BTreeSet<SaveId> = ends.collect();
+        for later in ends {
+            match self.spare(later, &mut garbage).await {
+                Err(FilesError::Damaged(_)) => {}
+                result => result?,
+            }
+        }
+
+        let mut objects = Vec::from_iter(garbage);
+        objects.sort_by_key(|object| object.part != 0);
+        Ok(Garbage { objects, more_in_ms: kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min() })
+    }
+
+    /// Removes the objects that `save` needs from `garbage`.
+    async fn spare(&self, save: SaveId, garbage: &mut BTreeSet<ObjectName>) -> Result<()> {
+        if !garbage.is_empty() {
+            for object in self.manifest(save).await?.objects() {
+                garbage.remove(&object);
+            }
+        }
+        Ok(())
+    }
+}

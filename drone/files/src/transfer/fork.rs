@@ -1,0 +1,82 @@
+//! Forks a save to another key of the same store.
+//!
+//! Each object of the source save becomes a pack of the new save, with the same bytes and slot, so the
+//! listing is unchanged. The keys share no object name afterwards, so each is collected independently.
+
+use crate::format::chunk::Object;
+use crate::format::manifest::{Listing, NewListing, NewSave};
+use crate::store::KeyStore;
+use crate::store::error::Result;
+use crate::store::objects::ObjectName;
+use bytes::Bytes;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::{Save, SaveId, SaveKind};
+
+/// The limit on concurrent copies, in a store that cannot link objects.
+const OBJECTS_AT_ONCE: usize = 4;
+
+impl KeyStore {
+    /// Writes a save that has the content and the time of the save `from` of `source`.
+    ///
+    /// `is_checked` means that the cluster's record is current, so `new.parent` is this key's last save.
+    /// Otherwise, if the store has files unknown to the cluster, writes nothing and returns `None`.
+    pub async fn fork(
+        &self,
+        source: &Self,
+        from: SaveId,
+        mut new: NewSave,
+        is_checked: bool,
+    ) -> Result<Option<Save>> {
+        if !is_checked && let Some(largest) = self.largest().await? {
+            if largest.kind != SaveKind::Delete {
+                // A save of the same generation is the result of an earlier attempt at this fork.
+                return Ok((largest.id.generation == new.id.generation).then_some(largest));
+            }
+            new.parent = new.parent.max(Some(largest.id));
+        }
+        let manifest = source.manifest(from).await?;
+        let mut slots: Vec<Option<Object>> = Vec::new();
+        let mut copies: Vec<(Object, ObjectName)> = Vec::new();
+        for (part, slot) in (1u32..).zip(manifest.slots.iter().copied()) {
+            // Skip the source's manifest if it holds no chunks. No other object can be empty.
+            let object = slot.filter(|object| object.len > 0 || object.name() != manifest.name());
+            slots.push(object.map(|object| Object { save: new.id, part, ..object }));
+            copies.extend(object.map(|object| (object, ObjectName { save: new.id, part })));
+        }
+        let name = manifest.name();
+        let listing = match manifest.listing {
+            Listing::Paged(index) => {
+                let tail_slot = slots.iter().position(Option::is_none).unwrap_or(slots.len());
+                slots.resize(slots.len().max(tail_slot + 1), None);
+                NewListing::Paged { slots, tail_slot: tail_slot as u32, index }
+            }
+            Listing::Whole { range, hash } => {
+                let tree = source.read_range(name, &Bytes::new(), range).await?;
+                if *blake3::hash(&tree).as_bytes() != hash {
+                    return Err(source.damaged(name, "the checksum of its listing does not match"));
+                }
+                NewListing::Whole { objects: slots.into_iter().flatten().collect(), tree }
+            }
+        };
+        let names: Vec<(String, String)> =
+            copies.iter().map(|(object, to)| (object.name().to_string(), to.to_string())).collect();
+        if !self.link(source, names).await? {
+            let copies: Vec<_> =
+                copies.into_iter().map(|(object, to)| self.copy_as(source, object, to).boxed()).collect();
+            futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
+        }
+        let earlier = self.earlier(None, &new).await?;
+        // Keep `is_from_archive` true for the fork: no backend has owned its files either.
+        let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
+        let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
+        Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))
+    }
+
+    async fn copy_as(&self, source: &Self, object: Object, to: ObjectName) -> Result<()> {
+        let bytes = source.get(object.name(), None).await?;
+        if bytes.len() as u64 != object.size() {
+            return Err(source.damaged(object.name(), "it has the wrong size"));
+        }
+        self.put(to, vec![bytes]).await
+    }
+}
