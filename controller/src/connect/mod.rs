@@ -14,6 +14,7 @@
 mod files;
 mod held;
 mod idle;
+mod leaving;
 mod placement;
 mod shared_read;
 mod template;
@@ -31,20 +32,22 @@ use crate::files::settings::check_patterns;
 use crate::http::responses::Replayable;
 use crate::secrets::ids;
 use crate::settings::shared_settings::connect_origin;
-use crate::wakeups::{Subscription, Topic};
+use crate::wakeups::Topic;
 use held::FoundBackend;
 use holdfast_api::defaults::choose_home;
 use holdfast_api::files::FilesConfig;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
-use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
+use holdfast_api::{ApiErrorKind, BackendState, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, Launch, outcome_of_found};
 use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
 use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
+use leaving::LeavingBackend;
 use placement::Placement;
 use serde_json::Value;
+use std::mem::take;
 use std::sync::OnceLock;
 use std::time::Duration;
 use template::PlannedTemplate;
@@ -159,6 +162,20 @@ impl Plan {
             wait,
             received_at: Instant::now(),
         })
+    }
+
+    /// Adds the caller's restrictions, and the ttl that the cluster grants.
+    async fn complete(&mut self, app: &App, requester: &Requester<'_>) -> Result<(), Failure> {
+        self.visitor.issuer = requester.issuer.map(str::to_owned);
+        if self.key_is_generated {
+            requester.confined_to.unwrap_or_default().clone_into(&mut self.key.namespace);
+        }
+        self.is_confined = requester.confined_to.is_some();
+        self.is_in_batch = requester.batch.is_some();
+        if let Some(ttl_ms) = self.spawn.as_ref().and_then(|spawn| spawn.config.ttl_ms) {
+            self.own_ttl_ms = app.cluster_for(Some(ttl_ms)).await?.own_ttl_ms(Some(ttl_ms));
+        }
+        Ok(())
     }
 
     fn check_may_wait(&self) -> Result<(), Failure> {
@@ -295,146 +312,133 @@ pub struct Requester<'a> {
     pub batch: Option<&'a SharedRead>,
 }
 
-/// A terminating backend, and the subscriptions that signal when its key may be free.
-struct LeavingBackend {
-    id: String,
-    key_changes: Subscription,
-    state_changes: Subscription,
-}
-
 pub async fn connect(
     app: &App,
     request: ConnectRequest,
-    Requester { confined_to, issuer, mut batch }: Requester<'_>,
+    requester: Requester<'_>,
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
 ) -> Result<Replayable<ConnectResponse>, Failure> {
     let template_name = request.template.clone();
     let mut plan = Plan::new(request, app.settings.default_cluster.as_deref(), request_id)?;
-    plan.visitor.issuer = issuer.map(str::to_owned);
-    if plan.key_is_generated {
-        confined_to.unwrap_or_default().clone_into(&mut plan.key.namespace);
-    }
-    plan.is_confined = confined_to.is_some();
-    plan.is_in_batch = batch.is_some();
-    if let Some(ttl_ms) = plan.spawn.as_ref().and_then(|spawn| spawn.config.ttl_ms) {
-        plan.own_ttl_ms = app.cluster_for(Some(ttl_ms)).await?.own_ttl_ms(Some(ttl_ms));
-    }
-    let deadline = Instant::now() + plan.wait;
-    let mut may_restart_idle = !plan.key_is_generated;
-    let mut waiting_for: Option<LeavingBackend> = None;
+    plan.complete(app, &requester).await?;
+    let mut connect = Connect {
+        app,
+        template_name,
+        idempotency,
+        batch: requester.batch,
+        deadline: Instant::now() + plan.wait,
+        may_restart_idle: !plan.key_is_generated,
+        leaving: None,
+        plan,
+    };
     loop {
-        // Only the first iteration may use the batch's shared read. Later ones need fresh state.
-        let shared = batch.take();
-        let point = match template_name.clone() {
-            Some(name) => Some(plan.read_template(app, shared_read::read(app, shared).await?, name)?),
-            None if idempotency.is_none() => held::read_unless_free(app, &plan, shared).await?,
-            None => None,
-        };
-        // With an Idempotency-Key, always propose: only `apply` replays an earlier request's result.
-        let point = point.filter(|_| idempotency.is_none());
-        let (step, files) = if let Some(point) = &point
-            && let Some(FoundBackend { backend_id, mut backend }) = held::find(&plan, point)?
-        {
-            if idle::is_due(&plan, &backend, point.now_ms) && std::mem::take(&mut may_restart_idle) {
-                idle::restart(app, &plan, backend_id).await?;
-                continue;
+        match connect.find_or_acquire().await? {
+            Some((ConnectState::Done { holder, spawned, own_ttl_ms, as_of, replayed }, files)) => {
+                let body = connect.response(holder, spawned, own_ttl_ms, as_of).await?;
+                return Ok(Replayable { body: ConnectResponse { files, ..body }, replayed });
             }
-            let files = backend.start.as_mut().and_then(|start| start.files.take());
-            (step(outcome_of_found(&backend_id, backend), AsOf::read_at(point), false)?, files)
-        } else {
-            if let Some(idempotency) = &idempotency
-                && std::mem::take(&mut may_restart_idle)
-            {
-                idle::restart_before_proposal(app, &plan, idempotency).await?;
-            }
-            match Box::pin(acquire(app, &plan, point, idempotency.as_ref(), deadline)).await {
-                Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
-                    plan.check_may_wait()?;
-                    Box::pin(files::wait(app, &plan, deadline)).await?;
-                    continue;
-                }
-                acquired => acquired?,
-            }
-        };
-        match step {
-            ConnectState::Done { mut holder, spawned, own_ttl_ms, as_of, replayed } => {
-                let cluster = app.cluster().await?;
-                let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
-                let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
-                let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
-                holder.cluster = app.names.borrow().public_host(holder.cluster);
-                let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
-                body.files = files;
-                if let Some(template) = plan.template {
-                    if let Some(ttl_ms) = plan.key_url_ttl_ms {
-                        // Use the response's key: a replay returns the key generated by the first attempt.
-                        let key = &body.key;
-                        let secret = body.secret_token.clone().unwrap_or_default();
-                        let url = template.key_url(
-                            &cluster.token_secret,
-                            key,
-                            &plan.visitor,
-                            secret,
-                            ttl_ms,
-                            url_as_of,
-                        )?;
-                        (body.key_url, body.key_url_expires_at) = (Some(url.key_url), Some(url.expires_at));
-                    }
-                    body.template = Some(template.name);
-                }
-                return Ok(Replayable { body, replayed });
-            }
-            ConnectState::Leaving(holder) => match &mut waiting_for {
-                Some(leaving) if leaving.id == holder.backend_id => {
-                    Box::pin(wait(app, leaving, deadline, &holder)).await?;
-                }
-                // Subscribe, then loop once more before waiting, so that no change since the read is missed.
-                // Also watch the backend, because a drone may turn out to still have it.
-                _ => {
-                    plan.check_may_wait()?;
-                    waiting_for = Some(LeavingBackend {
-                        key_changes: app.wakeups.subscribe(plan.topic()),
-                        state_changes: app.wakeups.subscribe(Topic::Backend(holder.backend_id.clone())),
-                        id: holder.backend_id,
-                    });
-                }
-            },
+            Some((ConnectState::Leaving(holder), _)) => connect.wait_for_release(holder).await?,
+            None => {}
         }
     }
 }
 
-/// Waits until the key may have been freed.
-async fn wait(
-    app: &App,
-    leaving: &mut LeavingBackend,
+/// A connect in progress, which may take several attempts.
+struct Connect<'a> {
+    app: &'a App,
+    plan: Plan,
+    template_name: Option<String>,
+    idempotency: Option<Idempotency>,
+    /// The batch's shared read. Only the first attempt may use it, since later ones need fresh state.
+    batch: Option<&'a SharedRead>,
     deadline: Instant,
-    holder: &Holder,
-) -> Result<(), Failure> {
-    let _slot = app.open.waiting_connects.take()?;
-    tokio::select! {
-        () = leaving.key_changes.changed() => Ok(()),
-        () = leaving.state_changes.changed() => Ok(()),
-        () = tokio::time::sleep_until(deadline) => Err(still_held(holder)),
-        failure = app.interrupted() => Err(failure),
-    }
+    /// A connect restarts its backend's idle timer at most once.
+    may_restart_idle: bool,
+    leaving: Option<LeavingBackend>,
 }
 
-fn still_held(holder: &Holder) -> Failure {
-    let status = holder.state.status();
-    let why = match holder.termination_asked {
-        Some(_) => ", its end was asked for",
-        None if status < BackendStatus::Terminating => ", its drone does not have it",
-        None => "",
-    };
-    let id = &holder.backend_id;
-    Failure::new(
-        ApiErrorKind::KeyHeld,
-        format!(
-            "the key is still held by backend {id}, which is going away ({status}{why}); try again, or wait longer with \
-             wait_ms"
-        ),
-    )
+impl Connect<'_> {
+    /// Makes a linearizable read, or returns `None` if the connect should propose without one.
+    async fn read(&mut self) -> Result<Option<ReadPoint>, Failure> {
+        let app = self.app;
+        let shared = self.batch.take();
+        let point = match self.template_name.clone() {
+            Some(name) => Some(self.plan.read_template(app, shared_read::read(app, shared).await?, name)?),
+            None if self.idempotency.is_none() => held::read_unless_free(app, &self.plan, shared).await?,
+            None => None,
+        };
+        // With an Idempotency-Key, always propose: only `apply` replays an earlier request's result.
+        Ok(point.filter(|_| self.idempotency.is_none()))
+    }
+
+    /// Returns the key's state and its backend's `files`, or `None` if another attempt is needed.
+    async fn find_or_acquire(&mut self) -> Result<Option<(ConnectState, Option<FilesConfig>)>, Failure> {
+        let point = self.read().await?;
+        let Self { app, ref plan, ref idempotency, deadline, ref mut may_restart_idle, .. } = *self;
+        if let Some(point) = &point
+            && let Some(FoundBackend { backend_id, mut backend }) = held::find(plan, point)?
+        {
+            if idle::is_due(plan, &backend, point.now_ms) && take(may_restart_idle) {
+                idle::restart(app, plan, backend_id).await?;
+                return Ok(None);
+            }
+            let files = backend.start.as_mut().and_then(|start| start.files.take());
+            let state = step(outcome_of_found(&backend_id, backend), AsOf::read_at(point), false)?;
+            return Ok(Some((state, files)));
+        }
+        if let Some(idempotency) = idempotency
+            && take(may_restart_idle)
+        {
+            idle::restart_before_proposal(app, plan, idempotency).await?;
+        }
+        match Box::pin(acquire(app, plan, point, idempotency.as_ref(), deadline)).await {
+            Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
+                plan.check_may_wait()?;
+                Box::pin(files::wait(app, plan, deadline)).await.map(|()| None)
+            }
+            acquired => acquired.map(Some),
+        }
+    }
+
+    /// Waits for the terminating `holder`. The first call for a backend only subscribes, so that the next
+    /// attempt sees any change since the last read.
+    async fn wait_for_release(&mut self, holder: Box<Holder>) -> Result<(), Failure> {
+        if let Some(leaving) = self.leaving.as_mut().filter(|leaving| leaving.id == holder.backend_id) {
+            return Box::pin(leaving.wait(self.app, self.deadline, &holder)).await;
+        }
+        self.plan.check_may_wait()?;
+        self.leaving = Some(LeavingBackend::subscribe(self.app, &self.plan, holder.backend_id));
+        Ok(())
+    }
+
+    /// Builds the response, with a connection token and any requested key URL.
+    async fn response(
+        &self,
+        mut holder: Box<Holder>,
+        spawned: bool,
+        own_ttl_ms: Option<u64>,
+        as_of: AsOf,
+    ) -> Result<ConnectResponse, Failure> {
+        let Self { app, plan, .. } = self;
+        let cluster = app.cluster().await?;
+        let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
+        let as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
+        let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
+        holder.cluster = app.names.borrow().public_host(holder.cluster);
+        let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
+        let Some(template) = &plan.template else { return Ok(body) };
+        if let Some(ttl_ms) = plan.key_url_ttl_ms {
+            let secret = body.secret_token.clone().unwrap_or_default();
+            // Use the response's key: a replay returns the key generated by the first attempt.
+            let url =
+                template.key_url(&cluster.token_secret, &body.key, &plan.visitor, secret, ttl_ms, as_of)?;
+            body.key_url = Some(url.key_url);
+            body.key_url_expires_at = Some(url.expires_at);
+        }
+        body.template = Some(template.name.clone());
+        Ok(body)
+    }
 }
 
 /// Acquires a key that seems free, perhaps by the read `point`. Also returns its backend's `files` setting.
