@@ -1,5 +1,6 @@
 use super::*;
 use crate::secrets::connection_token;
+use holdfast_api::BackendStatus;
 use holdfast_api::Deadlines;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::limits::{
