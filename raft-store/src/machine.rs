@@ -26,7 +26,6 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 use tokio::sync::{oneshot, watch};
 
-/// Most entries applied in one write batch.
 const APPLY_BATCH_MAX: usize = 512;
 
 pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -43,7 +42,6 @@ pub struct AppliedTo {
 /// The shortest gap between entries that counts as a pause. An idle leader writes every second.
 pub const PAUSE_MS_MIN: u64 = 3_000;
 
-/// A batch of entries for the state thread, with a channel that signals completion.
 struct Job {
     batch: Vec<EntryResponder<TypeConfig>>,
     done: oneshot::Sender<io::Result<()>>,
@@ -172,7 +170,6 @@ impl Applier {
     }
 }
 
-/// Returns the error for a state thread that has panicked.
 fn thread_ended() -> io::Error {
     io::Error::other("the state thread has ended")
 }

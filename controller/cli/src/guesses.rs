@@ -100,7 +100,7 @@ pub(crate) fn with_tips(mut error: Error, program: &Command, words: &[&str]) -> 
         typed.extend(rest.next());
         let mut lines = meant(program, &typed, depth);
         if lines.is_empty() {
-            // The word is a key, as in `etcdctl lock KEY`, or a typo for which clap has a tip.
+            // The unknown word is a key's name, as in `etcdctl lock KEY`, or a typo for which clap has a tip.
             lines = from_table(&typed[..depth]);
         } else {
             error.remove(ContextKind::SuggestedSubcommand);

@@ -9,12 +9,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// New saves after which a key is busy, and worth a garbage collection, which reads every kept save.
+/// The number of new saves after which a key counts as busy. It is then worth a garbage collection, which
+/// reads every kept save.
 pub(crate) const BUSY_SAVES: u64 = 500;
-/// How long a reader has to open a just superseded save, or to reopen it after this controller starts.
+/// How long a reader has to open a save that was just superseded, or to reopen one after our restart.
 pub(crate) const BUSY_DELAY: Duration = Duration::from_secs(60);
 const OPENED_FOR: Duration = Duration::from_secs(3_600);
-/// Maximum number of opened saves per key. At about 32 objects each, they pin a few thousand files.
+/// Maximum number of saves per key that are kept because a client has opened them. At about 32 objects each,
+/// they pin a few thousand files.
 const OPENED_MAX: usize = 128;
 
 #[derive(Default)]

@@ -14,7 +14,7 @@ pub(crate) struct Marker {
     pub member: u64,
     /// The replica has every save up to this log index.
     pub complete: u64,
-    /// The keys that were last saved up to this log index have been garbage-collected since.
+    /// Every key whose last save is at or below this log index has been garbage-collected since that save.
     pub collected: u64,
     /// The total size of the replica's objects. It is remeasured whenever the directory is opened.
     pub bytes: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Marker {
     pub voters: Option<RecordedVoters>,
     /// The inode of `keys/`, which differs in a copied directory. Version 0.5 leaves it 0.
     pub inode: u64,
-    /// The directory replaces another, and confirms no save until enough voters have recorded that.
+    /// This directory replaces an earlier one, and confirms no save until enough voters have recorded its id.
     pub is_unannounced: bool,
     /// An operator is waiting for the current scrub.
     pub is_verifying: bool,
@@ -46,15 +46,14 @@ impl Marker {
         format!("{json}\n{:016x}\n", xxh3_64(json.as_bytes()))
     }
 
-    /// Parses a marker file. Returns `None` if it is damaged.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         let (json, checksum) = str::from_utf8(bytes).ok()?.split_once('\n')?;
         let is_whole = u64::from_str_radix(checksum.trim(), 16) == Ok(xxh3_64(json.as_bytes()));
         if is_whole { serde_json::from_str(json).ok() } else { None }
     }
 
-    /// Adapts the marker to this member. Another cluster's directory keeps its id and voters for the
-    /// take-over. Another member's directory may be a clone, and gets `new_id`.
+    /// Adapts the marker to this member. A directory of another cluster keeps its id and voters, which are
+    /// needed to take the store over. One of another member may be a clone, so it gets `new_id`.
     pub fn for_member(self, cluster_id: &str, member: u64, new_id: DirectoryId) -> Self {
         let own =
             Self { cluster_id: cluster_id.to_owned(), member, complete: 0, collected: 0, ..self.clone() };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Stores a client's save: it sends the manifest, and other missing objects come from other replicas.
+    /// Stores a client's save. The client sends the manifest, and missing objects come from other replicas.
     Upload,
     CatchUp,
     /// Reads only manifests' summaries, which have their own checksums, without verifying the whole object.

@@ -25,12 +25,12 @@ use tokio::time::{Instant, sleep, timeout};
 const TICK: Duration = Duration::from_millis(200);
 /// How long a refused write waits for room.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a collection may block its key's new saves while it waits for a save in progress.
+/// How long a garbage collection may block its key's new saves while it waits for a save in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The cooldown after dropping history has failed to make enough room.
 const HISTORY_COOLDOWN: Duration = Duration::from_secs(2);
 const KEYS_PER_PASS: usize = 64;
-/// A key is collected early once it has grown by this percentage of the remaining room.
+/// A key's garbage is collected early once the key has grown by this percentage of the remaining space.
 const GROWTH_PERCENT: u64 = 12;
 /// The percentage of the replica's size from which a key's history counts as large.
 const LARGE_HISTORY_PERCENT: u64 = 1;
@@ -41,16 +41,18 @@ const ANCHORS_MAX: usize = 8;
 
 pub(crate) struct Reclaimer {
     completer: Arc<Completer>,
-    /// When the last finished pass began.
+    /// When the last finished pass to free space began.
     last_pass: Mutex<Option<Instant>>,
     pass_ended: Notify,
 }
 
-/// A key and its anchor: the newest complete save in this replica, up to the required save.
+/// A key and its anchor, the save up to which its garbage is collected. That is the newest save that is
+/// complete in this replica and not newer than the save that every replica must have.
 struct AnchoredKey {
     key: KeyConfig,
     anchor: Completed,
-    /// Whether the anchor is the required save. If not, it may be uncommitted, so its parent must stay.
+    /// Whether `anchor` is the save that every replica must have. If not, it may be uncommitted, so its
+    /// parent save must be kept.
     is_required: bool,
 }
 
@@ -132,10 +134,11 @@ impl Reclaimer {
         let found = completer.own.on_disk(Small, move |_, disk| identify(disk, &path)).await?;
         let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
         let required = completer.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
-        // Fall back to an earlier save, since a full replica cannot fetch the required one yet.
+        // Fall back to an earlier save, since a replica with a full disk cannot fetch the key's latest yet.
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
-            // Skip a deletion, which may never have been committed. The collector handles committed ones.
+            // Skip a save that deletes the files: it may be uncommitted. If it is committed, the regular
+            // collector handles it.
             if let Some(anchor) = completer.find_complete(&key, save).await?
                 && anchor.save.kind != SaveKind::Delete
             {
@@ -150,7 +153,7 @@ impl Reclaimer {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
-    /// Deletes a key's old saves except `history`. Returns the other saves that were spared for readers.
+    /// Deletes a key's old saves except those in `history` and those being read. Returns the latter.
     async fn collect(
         &self,
         AnchoredKey { key, anchor, .. }: &AnchoredKey,
@@ -205,7 +208,7 @@ impl Reclaimer {
         Ok(())
     }
 
-    /// Repeatedly drops the older half of a key's history until `wanted` bytes are free. Returns the room.
+    /// Keeps dropping the older half of a key's history until `wanted` bytes are free. Returns free bytes.
     async fn shorten_history(&self, anchored: &AnchoredKey, wanted: u64) -> Result<u64> {
         let own = &self.completer.own;
         let key = &anchored.key;

@@ -1,4 +1,5 @@
-//! The lease that lets one controller order a name's certificate. `apply` refuses earlier holders' steps.
+//! The lease that lets one controller at a time order a name's certificate. The state machine refuses an
+//! order's steps from earlier holders of the lease.
 
 use crate::app::App;
 use crate::error::Failure;
@@ -13,7 +14,7 @@ const EXTEND_INTERVAL: Duration = Duration::from_millis(ORDER_LEASE_MS / 3);
 
 #[derive(Debug, thiserror::Error)]
 pub enum AttemptError {
-    /// An ACME error, the only kind that is recorded as a failure of the name.
+    /// An ACME error. Only this kind is recorded as a failed order for the certificate's name.
     #[error(transparent)]
     Acme(#[from] AcmeError),
     #[error("another controller has the lease, a limit is reached, or the settings have changed")]

@@ -35,14 +35,14 @@ struct Tally {
     slow: usize,
 }
 
-/// A controller that measures most of its drones as off in one direction.
+/// A controller whose own clock is suspect, because most of its drones' clocks seem fast, or most seem slow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SuspectController {
     pub member: u64,
     /// How many of the `measured` drones have a clock rate beyond the tolerance.
     pub off: usize,
     pub measured: usize,
-    /// Whether the drones seem fast, which means that the controller is slow.
+    /// Whether the drones' clocks seem fast, which means that the controller's clock is slow.
     pub are_fast: bool,
 }
 
@@ -63,7 +63,8 @@ impl ClockCensus {
                 Pace::Slow => tally.slow += 1,
             }
         }
-        // A single drone with a wrong clock rate implicates its controller only if no drone's rate is right.
+        // It takes two drones with wrong clock rates to make their controller suspect. One is enough if no
+        // drone in the cluster has a right rate.
         let off_min = if tallies.values().any(|tally| tally.tolerable > 0) { 2 } else { 1 };
         let suspects = tallies.into_iter().filter_map(|(member, Tally { tolerable, fast, slow })| {
             let off = fast.max(slow);

@@ -45,7 +45,6 @@ struct Bucket {
     at_ms: i64,
 }
 
-/// Estimates the clock drift of one session's drone.
 #[derive(Debug, Default)]
 pub struct Drift {
     buckets: VecDeque<Bucket>,
@@ -103,7 +102,6 @@ struct Rows {
     faults: u64,
 }
 
-/// The clock errors of all drones connected to this controller.
 #[derive(Debug, Clone, Default)]
 pub struct DroneClocks(Arc<Mutex<Rows>>);
 

@@ -1,6 +1,7 @@
 //! Copies a save to a key that has no files, under a lock on that key.
 //!
-//! The built-in store links the objects; in other stores, a drone copies them. This controller commits.
+//! The built-in store hard-links the objects, and in other stores a drone copies them. Either way, this
+//! controller commits the new save.
 
 use super::checkpoints::propose;
 use super::jobs::StoreDrones;

@@ -126,7 +126,7 @@ pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
     }
 }
 
-/// Tells the key's home drone that its copy of the files is stale. Best effort: it would find out later.
+/// Tells the key's home drone that its copy of the files is stale. If this is lost, it finds out later.
 pub(super) fn invalidate_working_copy(app: &App, key: &KeyConfig, home: Option<Home>) {
     if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
         suggest(app, &drone, FilesJob::Look { key: key.clone() });
@@ -222,8 +222,8 @@ pub async fn commit(
     }
 }
 
-/// Records the drones (`awaited`, by data id) that may still upload unsaved files from before this cluster
-/// took the store over. Drops previously awaited ids that belong to no drone.
+/// Records `awaited`, the data ids of drones that may still upload files left unsaved before this cluster
+/// took the store over. Ids that were recorded earlier stay only if a drone still has them.
 pub async fn await_files(
     app: &App,
     store: &str,

@@ -14,12 +14,11 @@ pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
 /// How long a drone has after connecting to claim a new store.
 pub const CLAIM_MS_MAX: u64 = 15_000;
 
-/// The stores for files that are on record, by URL.
+/// The cluster's records of its file stores, each with the store's URL.
 pub type KnownStores = [(String, FilesStoreRecord)];
 
 pub const DRONE_STATES: [&str; 6] = ["ready", "silent", "draining", "failing", "full", "connecting"];
 
-/// Returns the drone's current state, one of [`DRONE_STATES`].
 pub fn drone_state(
     drone: &DroneRecord,
     now_ms: u64,
@@ -44,13 +43,14 @@ pub fn drone_state(
     }
 }
 
-/// Returns true if the drone has missed three heartbeats. Placement skips it before it counts as silent.
+/// Returns true if the drone has missed three heartbeats. It then gets no new backends, although it does not
+/// count as silent yet.
 pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
 
-/// Returns true if the drone is still claiming a new store, which refuses uploads until then. A store that
-/// fails or hangs ends this state, since keys without files do not need it.
+/// Returns true if the drone is still claiming a new store, which refuses uploads until then. Returns false
+/// once the claim has failed or timed out, since keys without files can run without the store.
 pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) -> bool {
     drone.scheduling().condition.files.as_ref().is_some_and(|files| {
         files.problem.is_none()
@@ -72,7 +72,6 @@ pub fn any_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> 
         .or(of_files.map(|problem| format!("it cannot use its store for files: {problem}")))
 }
 
-/// Returns why backends would not work on the drone, if there is a reason.
 pub fn drone_problem(drone: &DroneRecord, clocks: &ClockCensus) -> Option<String> {
     if let Some(ppm) = clocks.fault_ppm(drone) {
         let percent = ppm.abs() / 10_000;

@@ -29,7 +29,8 @@ pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<
             KeyChange::LockEnded { holder, ttl_ms, acquired_at_ms, end } => {
                 (holder, *ttl_ms, *acquired_at_ms, *end)
             }
-            // These end a backend's hold or, below format level 7, a lock's. The acquisition tells which.
+            // These events end a backend's hold on the key, and below format level 7 also a lock's. The event
+            // of the acquisition tells which kind of holder it was.
             KeyChange::Released | KeyChange::Expired => {
                 let first = events.iter().rfind(|other| other.token == event.token)?;
                 let KeyChange::Acquired { holder: KeyHolder::Program { name, expiry_ms }, .. } =
@@ -89,7 +90,7 @@ impl EndedLock<'_> {
 /// The times at which the cluster did not serve, in milliseconds since 1970.
 pub struct Outages {
     spans: Vec<Range<u64>>,
-    /// The time before which `spans` may be incomplete.
+    /// Outages before this time may be missing from `spans`.
     complete_since_ms: u64,
     clock: WallClockRecord,
 }
@@ -103,7 +104,7 @@ impl Outages {
         let elections = list.changes.iter().filter(|it| it.without_leader_ms < PAUSE_MS_MIN);
         let elections = elections.map(|it| (ago(it.age_ms), it.without_leader_ms));
         let spans = pauses.chain(elections).map(|(end, length)| end.saturating_sub(length)..end).collect();
-        // Leader changes are known only since the oldest entry: this controller's start, or a truncation.
+        // The list of leader changes begins at this controller's start, or later if it was truncated.
         let started_ms = ago(list.changes.last().map_or(0, |oldest| oldest.age_ms));
         let dropped_ms = list.pauses.get(write_pauses::KEPT_MAX - 1).map_or(0, |oldest| oldest.ended_at);
         Self { spans, complete_since_ms: started_ms.max(dropped_ms), clock }

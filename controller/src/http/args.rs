@@ -60,7 +60,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     }
 }
 
-/// Identifies the client for per-client limits: by access token, or else by IP address, even a proxy's.
+/// Identifies the client for per-client limits: by access token, or else by the connection's IP address.
 pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {
@@ -95,7 +95,6 @@ impl<S: Send + Sync> FromRequestParts<S> for QueryArgs {
 }
 
 impl QueryArgs {
-    /// Returns parameter `name`, if given. Fails if it is not valid text or too long.
     pub fn text(&self, name: &'static str) -> Result<Option<&str>, Failure> {
         let Some(value) = self.0.get(name) else { return Ok(None) };
         holdfast_api::names::check_text(name, value, PARAMETER_BYTES_MAX)?;
@@ -269,7 +268,7 @@ pub fn checked_id<'a>(name: &'static str, bytes: &'a [u8]) -> Result<&'a str, Fi
     }
 }
 
-/// Hashes a request, to detect a reused `Idempotency-Key`. No method or target contains the separator.
+/// Hashes a request, to detect a reused `Idempotency-Key`. NUL is a safe separator: no method or path has it.
 fn request_digest(method: &str, target: &str, namespace: Option<&str>, body: &[u8]) -> [u8; 16] {
     let mut hash = Sha256::new();
     hash.update(method);

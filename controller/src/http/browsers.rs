@@ -19,7 +19,7 @@ use holdfast_api::ApiErrorKind;
 use reqwest::Url;
 use std::net::IpAddr;
 
-/// The header that relates the requesting page to the URL. Browsers send it to loopback and over HTTPS.
+/// The header that says whether a request is cross-site. Browsers send it only to loopback and over HTTPS.
 pub const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The origins under which a controller is known: its `--advertise-url`, and those of `--allowed-origin`.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     token: Option<Arc<AccessToken>>,
-    /// Set only for paths below `/machine`, which do not use access tokens.
+    /// The caller's join token or machine token. Only paths below `/machine` use these, not access tokens.
     pub machine: Option<Arc<MachineCaller>>,
     /// Whether the values of templates' `env` and `credentials` are hidden from the caller.
     pub hides_secrets: bool,
@@ -30,7 +30,8 @@ pub struct AccessToken {
     pub grant: AccessGrant,
     /// The only templates that the token may use, if it is restricted.
     pub templates: Option<Vec<String>>,
-    /// Whether the token has a namespace but no `templates`, and may use only templates shared with it.
+    /// Whether the token may use only templates that are explicitly shared with its namespace. This applies
+    /// to a token with a namespace but no `templates`.
     pub needs_grants: bool,
 }
 
@@ -101,7 +102,8 @@ impl Caller {
         self.token().is_some_and(|token| token.needs_grants)
     }
 
-    /// Returns true if the caller can see `template`. A tenant needs a grant, in its token or the template.
+    /// Returns true if the caller can see `template`. A token that is confined to a namespace must list its
+    /// templates, or else the template must list that namespace.
     pub fn sees(&self, template: &Template) -> bool {
         self.namespace().is_none_or(|own| template.serves(own))
             && (template.namespaces.is_some() || !self.needs_grants())
@@ -144,7 +146,6 @@ impl Caller {
         self.templates().is_none_or(|own| own.iter().any(|own| Some(own.as_str()) == template))
     }
 
-    /// Fails with `Forbidden` unless [`Self::may_use`] allows `template`.
     pub fn check_template(&self, template: Option<&str>) -> Result<(), Failure> {
         if self.may_use(template) {
             return Ok(());
@@ -156,7 +157,6 @@ impl Caller {
         Err(Failure::new(ApiErrorKind::Forbidden, message))
     }
 
-    /// Returns the drone name that the caller's token is restricted to, if any.
     pub fn drone(&self) -> Option<&str> {
         self.token()?.grant.drone.as_deref()
     }

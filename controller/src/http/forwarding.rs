@@ -18,7 +18,7 @@ pub fn was_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(FORWARDED)
 }
 
-/// Returns true if forwarding would send a secret that arrived over TLS in plain text.
+/// Returns true if forwarding would take a secret that arrived over TLS and send it in plain text.
 fn is_downgrade(from: &str, to: &str) -> bool {
     from.starts_with("https://") && !to.starts_with("https://")
 }

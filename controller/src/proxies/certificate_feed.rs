@@ -19,9 +19,8 @@ const NAMES_PER_UPDATE_MAX: usize = 64;
 /// Soft limit on the size of the certificates in one update.
 const UPDATE_BYTES: usize = 128 * 1024;
 
-/// One proxy's position in the feed of certificates.
 struct FeedPosition {
-    /// Part of the cursor, because a restored cluster has a new id and reuses revisions.
+    /// The cluster that `revision` belongs to. A restored cluster has a new id, and reuses revision numbers.
     cluster_id: String,
     /// The last revision sent, or `None` if the proxy needs a full listing.
     revision: Option<u64>,

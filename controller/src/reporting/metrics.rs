@@ -88,7 +88,6 @@ pub enum HolderKind {
 }
 
 impl Metrics {
-    /// Counts a response to a request or batched call.
     pub fn answered(&self, role: Option<AccessRole>, status: StatusCode, refusal: Option<ApiErrorKind>) {
         let role = role.map_or("none", AccessRole::as_str);
         self.answers.get_or_create(&Answer { role, status: status.as_u16() }).inc();
@@ -144,7 +143,6 @@ impl Metrics {
         self.ready_after.observe(after.as_secs_f64());
     }
 
-    /// Counts a failed start, if the reported `state` shows one.
     pub fn reported(&self, state: &BackendState) {
         if let Some(cause) = start_failure(state) {
             self.failed_starts.get_or_create(&[("cause", cause)]).inc();

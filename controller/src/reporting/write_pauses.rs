@@ -73,7 +73,8 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // Read first, so that a partitioned leader cannot append a no-op entry that hides the outage.
+            // Confirm the quorum with a read before proposing a tick. A partitioned leader would otherwise
+            // append an entry that hides the outage.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;
@@ -96,7 +97,7 @@ impl SeenWrites {
     /// Returns the pauses seen here plus the `recorded` outages that this controller missed, newest first.
     pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
         let seen = &self.0.lock().pauses;
-        // Also match by wall-clock overlap, since the leader can date an outage's end after the first write.
+        // Also match by wall-clock overlap, since the leader's end of an outage can be after the first write.
         let is_new = |outage: &&Outage| {
             !seen.iter().any(|(times, WritePause { ended_at, length_ms })| {
                 let overlaps = outage.from_wall_ms < *ended_at

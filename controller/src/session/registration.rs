@@ -44,7 +44,8 @@ pub struct Origin {
     /// Whether the drone has an administrator's token, or the controller requires no token.
     pub is_admin: bool,
     pub address: String,
-    /// The IP address of the drone's backends, if it asks which of their ports may still be routed to.
+    /// The IP address of the drone's backends. Set if the drone asks which ports there proxies may still
+    /// route to, so that it can avoid reusing them.
     pub asks_ports_at: Option<IpAddr>,
 }
 
@@ -147,7 +148,7 @@ pub async fn register(
     if asks_ports_at.is_some() {
         handshake.backends_digest = None;
     }
-    // Use at least the minimum level, since this replica may not have applied the cluster's first entry.
+    // Use at least the minimum format level, as this replica may not have applied the cluster's first entry.
     let format_level = app.store.local().view.format_level()?.max(FORMAT_LEVEL_MIN);
     let condition = Condition::new(handshake.condition.clone());
     // Redirect the drone at once if this replica lags, instead of letting the registration time out.
@@ -161,7 +162,7 @@ pub async fn register(
     let data_id = handshake.data_id.clone();
     let is_plane = data_id.is_none();
     let session = ids::session();
-    // Enter the session before registering it, so that no other controller's request finds it missing.
+    // List the session locally before its registration commits, so that other controllers' requests find it.
     let live = app.sessions.enter(&session);
     let mut early = Vec::new();
     let registered = async {
@@ -172,7 +173,7 @@ pub async fn register(
             app.sessions.end(&old.session.id).await;
         }
         let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
-        // Wait until this replica has applied the registration (invariant 1).
+        // Wait until this replica has applied the registration, so that no older session can look newer.
         app.store.wait_applied(index, remaining(end)).await.map_err(End::try_other_controller)?;
         Ok(id)
     };
@@ -255,7 +256,7 @@ async fn propose(
         true => Err(End::name_taken(OWNED_ELSEWHERE)),
         false => Ok(()),
     };
-    // Check only the local state. A linearizable read could exceed the deadline on a distant controller.
+    // Check the name's owner in the local state only. A linearizable read could exceed the deadline.
     check_owner(&register)?;
     let mut answer = propose(register.clone()).await.map_err(End::try_other_controller)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {

@@ -87,7 +87,6 @@ impl Reports {
     }
 }
 
-/// Updates the metrics for a newly recorded state.
 fn measure(app: &App, event: &BackendEvent) {
     app.metrics.reported(&event.state);
     if event.state.status() != BackendStatus::Ready {
@@ -101,7 +100,7 @@ fn measure(app: &App, event: &BackendEvent) {
     }
 }
 
-/// Flattens `batch` to its states, in order. `apply` updates a backend once for consecutive states.
+/// Flattens `batch` to its states, in order, so that applying a backend's states writes its record once.
 pub fn reports(batch: &[BackendReport]) -> Vec<StateReport> {
     let mut all = Vec::with_capacity(batch.iter().map(BackendReport::state_count).sum());
     for report in batch {

@@ -53,7 +53,7 @@ fn is_direct_writer(fdinfo: &str) -> bool {
 /// Returns true if an io_uring has no pending requests and no registered files, as is usual with libuv.
 fn is_idle_ring(fdinfo: &str) -> bool {
     let submitted = field(fdinfo, "SqHead");
-    // A multishot poll completes many times, which could make up for a pending write in the counts below.
+    // A multishot poll completes many times, so equal submission and completion counts could hide a write.
     let has_polls = fdinfo.contains("PollList:\n ");
     !has_polls
         && submitted.is_some()

@@ -21,10 +21,11 @@ use std::process::Command;
 /// The shell's exit codes for a command that cannot be executed, or was not found.
 pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
 pub(crate) const EXIT_NOT_FOUND: i32 = 127;
-/// The longest wait for child processes after the main one died of SIGTERM: systemd's default stop timeout.
+/// How long children may outlive a main process that died of SIGTERM. It is systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
-/// The command's child processes count as gone once unseen this long, as a scan can miss one that forks.
+/// The command's children count as gone once no scan has seen them for this long. A single scan can miss a
+/// process that forks.
 const WORKER_UNSEEN_MS: i64 = 1_000;
 
 /// A way to make sure that no process of the command outlives its guard.
@@ -45,19 +46,18 @@ pub enum Method {
 pub struct Job {
     /// Program and arguments, which need not be UTF-8. [`Arm::command`] only names the program for messages.
     pub command: Vec<OsString>,
-    /// The containment methods to try, in order.
     pub methods: Vec<Method>,
     /// How long other processes may run after the main one has exited, in milliseconds.
     pub grace_ms: u64,
     /// Descriptors that the guard has inherited, for the command's standard input and output.
     pub streams: [RawFd; 2],
-    /// A process in the caller's group that blocks all signals, so the command can get those it has missed.
+    /// A process in the caller's process group that blocks all signals. Its pending signals are those that
+    /// the command missed by starting later.
     pub witness: Option<i32>,
 }
 
 /// The time for which a job's other processes may outlive its main process.
 pub(crate) struct GracePeriod {
-    /// When to call [`Self::is_over`] next.
     pub(crate) next_check: i64,
     ends_at: i64,
     /// Until this time, a live process in `worker_groups` postpones `ends_at`.
@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // `unshare` cannot be undone, so a failure to start init is final. The command gets the guard's
-            // PID, so that `/tmp/file.$$` differs between concurrent commands.
+            // `unshare` cannot be undone, so a failure to start init is final. In the namespace, the command
+            // gets the guard's PID, so that `/tmp/file.$$` differs between concurrent commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -159,7 +159,7 @@ impl Job {
             if let Some(limits) = &arm.limits {
                 limits.enter_as_command();
             }
-            // If the guard dies before it has contained this process, the read fails.
+            // If the guard dies before it has contained this process, the read fails and no command runs.
             let bound = prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
             let prepared = bound
                 .and_then(|()| wait.read_exact(&mut [0]))
@@ -183,12 +183,13 @@ impl Job {
     /// Prepares the child for its exec. All signals stay blocked until the last step.
     fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
         entrance.map_or(Ok(()), command_cgroup::enter)?;
-        // Replay signals sent before the fork. One that is also pending here is still delivered only once.
+        // Replay the signals that `holdfast run`'s process group got before this fork. A signal that is also
+        // pending in this process is still delivered only once.
         let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
         for signal in &missed.unwrap_or_else(SigSet::empty) {
             kill(Pid::this(), signal)?;
         }
-        // The command can do without a /proc of its own.
+        // Try to mount a /proc for the PID namespace. The command runs even if that fails.
         if is_in_namespace && rehearse(isolation::replace_proc).is_ok() {
             let _ = isolation::replace_proc();
         }

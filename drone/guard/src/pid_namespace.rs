@@ -33,14 +33,13 @@ const FIRST_PIDS: Range<i32> = 1_000..30_000;
 /// The file with the last PID allocated in the writer's PID namespace.
 pub const LAST_PID_FILE: &str = "/proc/sys/kernel/ns_last_pid";
 
-/// The mechanism that contains a backend's processes.
 #[derive(Debug)]
 pub enum Container {
     /// A PID namespace, with the PID of its init process.
     Namespace(Pid),
     Group {
         group: ControlGroup,
-        /// Kills the group at the hard deadline, and when the guard dies.
+        /// The process that kills the cgroup at the hard deadline, and when the guard dies.
         watchdog: Pid,
     },
     /// No kernel mechanism: the guard finds the processes by walking the tree of its descendants.
@@ -179,7 +178,8 @@ pub(crate) enum InitFor {
     Job,
 }
 
-/// Forks init and waits until it is set to die with the guard. The next PID is `first_pid`, if possible.
+/// Forks the namespace's init, and waits until it is set to die with the guard. The next process in the
+/// namespace gets the PID `first_pid`, if possible.
 pub(crate) fn start_init(
     deadline: &SharedDeadline,
     purpose: InitFor,
@@ -212,13 +212,14 @@ pub(crate) fn start_init(
                 exit_now(1);
             }
             drop(bound_write);
-            // When init exits, the whole namespace dies, including a backend before its exec.
+            // Stay until the main process has ended, since init's exit kills everything in the namespace.
             let mut main_has_ended = false;
             let is_done = |signals: &[siginfo]| {
                 // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Forward no SIGTERM in `holdfast run`: a signal to all processes reaches the command.
+                    // Do not forward SIGTERM for `holdfast run`: one that is sent to all processes reaches
+                    // its command anyway.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
@@ -232,7 +233,8 @@ pub(crate) fn start_init(
             };
             match until_deadline(deadline, is_done) {
                 Ok(()) => {
-                    // Kill the others now: the kernel would do so only after init's exit, which needs CPU.
+                    // Kill the namespace's other processes now. The kernel would do so only once init has had
+                    // the CPU time to exit.
                     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
                     exit_now(0)
                 }
@@ -280,7 +282,8 @@ fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     })
 }
 
-/// Ends init or the watchdog if no backend process is left. Call after each exit that follows the main one.
+/// Ends init or the watchdog if no backend process is left. Call it whenever a child exits after the
+/// backend's main process has.
 pub fn end_if_alone(container: &Container) -> io::Result<()> {
     match container {
         Container::Namespace(init) => {

@@ -45,7 +45,7 @@ pub(crate) struct StopSocket {
 }
 
 impl StopSocket {
-    /// Binds the sockets if the backend has files. On failure, the files are saved only at its end.
+    /// Binds the sockets if the backend has files. If that fails, they are saved only when the backend ends.
     pub(crate) fn bind(arm: &Arm) -> Option<Self> {
         let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
         bind(dir, SOCKET)
@@ -129,7 +129,6 @@ pub struct Stopper {
 }
 
 impl Stopper {
-    /// Creates a stopper for the backend whose guard has its sockets in `dir`.
     pub fn new(dir: PathBuf) -> Self {
         Self { dir, freezer: OnceLock::new() }
     }
@@ -156,7 +155,8 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // Bind an address: for a peer without one, a version 0.7 guard lists mapped files during the pause.
+        // Give the socket an address. A guard of release 0.7 takes a peer without one for an old drone, and
+        // lengthens the backend's pause to list its mapped files.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))

@@ -98,7 +98,6 @@ impl EventLoop {
         self.spawn_supervisor(backend, watched, run, None, observations);
     }
 
-    /// Spawns the task that supervises a backend and forwards its observations.
     fn spawn_supervisor(
         &mut self,
         backend: String,

@@ -17,7 +17,7 @@ pub(super) fn share_bytes(commands: usize) -> usize {
     (BACKEND_BYTES_MAX / commands.max(1)).min(PAYLOAD_BYTES_MAX)
 }
 
-/// Returns the size of the next payload, given that of the last and the time that it took.
+/// Returns the size of the next payload, given the size of the last one and how long it took to transfer.
 pub(super) fn next_bytes(last_bytes: usize, took: Duration, share_bytes: usize) -> usize {
     let in_time = (last_bytes as f64 * MESSAGE_TIME.div_duration_f64(took)) as usize;
     in_time.min(GROWTH_MAX * last_bytes).min(share_bytes).max(CHUNK_BYTES_MAX)

@@ -15,7 +15,7 @@ use std::net::Ipv4Addr;
 )]
 pub struct CannotIsolate(#[from] pub io::Error);
 
-/// Builds the network's settings. Its id is a hash of `data_id`, so it is stable across adoptions.
+/// Builds the settings of the backends' network. Its id is a hash of `data_id`, so restarts keep it.
 pub fn network_config(config: &Config, data_id: &str) -> NetworkConfig {
     let [a, b, c, d, ..]: [u8; 32] = Sha256::digest(data_id).into();
     NetworkConfig {

@@ -46,16 +46,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 const CLOSE_MAX: Duration = Duration::from_secs(1);
-/// How long startup waits for `--mount-base` to respond.
 pub const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
-/// The shorter wait while backends await adoption, since the shortest lease leaves 3 s for a restart.
+/// The shorter wait for `--mount-base` while running backends wait for this drone to adopt them. The shortest
+/// lease leaves only 3 s for a drone's restart.
 const MOUNT_BASE_WAIT_ADOPTING: Duration = Duration::from_secs(1);
 const EXIT_FAILED: u8 = 1;
-/// Describes the protection that `--shared-user` gives up.
 pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's files and those of other backends, and \
  signal guards, so that a faulty one can kill all others; and if drone and guard are both killed, a process that has \
  changed its environment is not found and keeps running past the key's expiry";
-/// Describes the protection that `--engine-kills` gives up.
 pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline, and its key goes to another backend, \
      while the engine is unresponsive";
 /// The number of data id digits in a generated drone name.
@@ -69,7 +67,6 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
     })
 }
 
-/// Like [`run`], but returns an unusable setting as an error message.
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
     // Check only a new directory. Later the drone must adopt backends even on a full or read-only disk.
     if !config.data_dir.join("backends").exists() {
@@ -94,7 +91,7 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
                 );
                 (false, false)
             }
-            // Start anyway, since the running backends would die without renewals.
+            // Start the drone anyway, since the running backends would die without lease renewals.
             Err(e) if data_dir.backends().has_unfinished().unwrap_or(true) => {
                 warn!(
                     "backends cannot have mounts of their own ({e}): those of earlier drones run on, new ones are not started"
@@ -223,7 +220,7 @@ pub fn isolation_refusal(error: &io::Error) -> String {
     )
 }
 
-/// Checks that a drone of containers can kill them, or has `--engine-kills`.
+/// Checks that a drone that runs containers may kill them itself, or was given `--engine-kills`.
 pub fn check_container_kills(config: &Config) -> Result<(), String> {
     if config.engine_kills || processes::may_signal_all().unwrap_or(false) {
         return Ok(());
@@ -238,7 +235,7 @@ pub fn check_container_kills(config: &Config) -> Result<(), String> {
 pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String> {
     let user = config.backend_user.as_deref().map(Credentials::find).transpose();
     let user = user.map_err(|e| format!("--backend-user: {e}"))?;
-    // Only processes need the capabilities, since the engine sets a container's user.
+    // Only process backends need the drone to change users. The container engine sets a container's user.
     let changes_user = user.is_some() && config.runtime == RuntimeKind::Process;
     if changes_user && !processes::may_change_user().unwrap_or(false) {
         return Err("--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, \
@@ -248,7 +245,7 @@ pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String>
     Ok(user)
 }
 
-/// Returns `--name` if given, or else a name derived from `data_id`, which is stable across adoptions.
+/// Returns `--name` if given, or else a name derived from `data_id`, which survives restarts of the drone.
 pub fn drone_name(given: Option<&str>, data_id: &str) -> String {
     given.map_or_else(|| format!("dr-{}", data_id.get(..NAME_DIGITS).unwrap_or(data_id)), str::to_owned)
 }
@@ -285,7 +282,7 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
         Err(e) if config.runtime == RuntimeKind::Docker => {
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
-        // A storage outage must not keep a process drone from starting.
+        // With the process runtime, an outage of this storage must not keep the drone from starting.
         Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.starts_with(&base) {
@@ -306,7 +303,7 @@ pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) 
     if config.labels.len() < LABELS_MAX {
         config.labels.push((MOUNT_BASE_LABEL.to_owned(), mount_base::label(id)));
     }
-    // For processes, resolve symlinks at each start instead, because the base may appear or move later.
+    // For processes, keep the path unresolved until each backend starts, as it may appear or move later.
     config.mount_base = Some(if config.runtime == RuntimeKind::Process { given } else { base });
     Ok(())
 }
@@ -323,7 +320,8 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // Scan for earlier guards only if the directory kept its id, since no spawn is resent to a new id.
+    // Scan for an earlier drone process's guards only if the data directory kept its id. Controllers never
+    // resend that process's spawns to a directory with a new id.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -429,14 +427,14 @@ async fn run_on(
     holdfast_logging::notify_started("running");
     let result = tokio::select! {
         result = event_loop.run(waiting, checks) => result,
-        // The session task ends early only by a panic. Exit, so that the next drone adopts the backends.
+        // The session task ends early only by a panic. Exit, so that a restarted drone adopts the backends.
         ended = &mut session => {
             return Err(format!("the session with the controllers has failed: {ended:?}").into());
         }
     };
     signals.abort();
     stop.cancel();
-    // Close the socket so that the controllers notice at once. The next drone waits for our exit.
+    // Close the socket so that the controllers notice at once. Be brief: a new drone process awaits our exit.
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }

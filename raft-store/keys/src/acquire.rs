@@ -12,9 +12,9 @@ use holdfast_tables::{StateError, ensure};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
+/// Gives a key to a new holder, and returns the fencing token. `expired` is the previous holder's record.
 ///
-/// The caller must have checked [`acquisition_blocker`]. An unexpired `expired` is a fatal error.
+/// The caller must have checked [`acquisition_blocker`]. Passing a record that has not expired is fatal.
 pub fn hold(
     cx: &mut EntryContext<impl Platform>,
     key: &KeyConfig,
@@ -59,10 +59,10 @@ pub fn acquisition_blocker(cx: &EntryContext<impl Platform>) -> Result<Option<Ke
         return Ok(Some(KeyRefusal::Superseded { by: by.clone() }));
     }
     if let Some(split) = &cx.checksums.split {
-        // The replicas have diverged, so the key may be held on one of them (invariant 6).
+        // The replicas have diverged, so the key may be held on one of them although it is free here.
         return Ok(Some(KeyRefusal::ChecksumsDiffer { index: split.index }));
     }
-    // Quarantine after a restore: the key may have been acquired after the backup was made (invariant 1).
+    // After a restore, wait out the old leases: the key may have been acquired after the backup was made.
     let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
     let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
     Ok(quarantine.map(|wait_ms| KeyRefusal::Restored { wait_ms }))

@@ -64,7 +64,6 @@ impl<'s, 'b, P> EntryContext<'s, 'b, P> {
         View(&*self.txn)
     }
 
-    /// Encodes `record` at the current format level.
     pub fn encode(&self, record: &impl Format) -> Vec<u8> {
         encode_at(record, self.format_level)
     }

@@ -70,7 +70,7 @@ pub(crate) fn change_lease(
     Ok(())
 }
 
-/// Writes a page, and reindexes it if its first expiry precedes its index entry.
+/// Writes a page of leases, and moves its entry in the expiry index if one of them now expires sooner.
 pub(crate) fn store_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
     if page.leases.is_empty() && page.indexed_at_ms == Some(LeasePage::NEVER) {
         cx.txn.delete(Table::PageExpiry, row_keys::timed(LeasePage::NEVER, &row_key));

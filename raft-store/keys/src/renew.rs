@@ -85,7 +85,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // The proposer then retries with a list of the keys, so that each key gets its own refusal.
+        // Decline, so that the proposer retries with a list of the keys, and each key gets its own refusal.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
@@ -187,7 +187,7 @@ fn renew_by_records<P: Platform>(
             backend_ttl_ms
         }
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
-            // Never move a lock to another client: readers rely on that, and each move costs a write.
+            // Never move a lock to another client's lease page: readers rely on that, and it costs a write.
             if key.is_paged() && key.client != client {
                 return Ok(RenewOutcome::Unknown);
             }
@@ -232,7 +232,7 @@ fn renew_by_records<P: Platform>(
     Ok(renew_paged(cx, renewer, &mut page.leases[at], item, formed, own_ttl_ms))
 }
 
-/// Renews a paged key whose records are known to allow renewal.
+/// Renews a key's lease in its page. The key's and its backend's records must be known to allow renewal.
 fn renew_paged(
     cx: &mut EntryContext<impl Platform>,
     renewer: Renewer,
@@ -263,7 +263,7 @@ fn renew_paged(
     renewed(own_ttl_ms)
 }
 
-/// Returns whether the key is unexpired and matches the renewal's token, if any (part of invariant 4).
+/// Returns whether the key is unexpired and matches the renewal's fencing token, if it has one.
 fn is_held_by(cx: &EntryContext<impl Platform>, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
     (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
         && (expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))

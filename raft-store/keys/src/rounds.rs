@@ -62,7 +62,8 @@ pub(crate) fn leave_round(
     Ok(())
 }
 
-/// Writes the non-empty rounds, and keeps their entry in `round_expiry` no later than the first expiry.
+/// Writes the renewal rounds that still have keys. Keeps their entry in the index `round_expiry` no later
+/// than the earliest round's expiry.
 pub(crate) fn store_rounds(cx: &mut EntryContext<impl Platform>, renewer: Renewer, mut rounds: Rounds) {
     rounds.rounds.retain(|round| round.members > 0);
     let row = renewer.row();

@@ -20,14 +20,14 @@ pub const SMALL_TRIPS: u32 = 2;
 /// The extra round trips that a large probe is allowed, for TCP's slow start.
 pub const LARGE_TRIPS: u32 = 5;
 
-/// A small probe, 33 ms at 1 Mbit/s, is slow if it takes this much longer than 1.5 usual round trips.
+/// A small probe counts as slow if it takes this much longer than 1.5 times the usual round trip. For scale,
+/// its bytes take 33 ms at 1 Mbit/s.
 const SLOW_BY: Duration = Duration::from_millis(25);
 /// The cooldown between large probes, which bounds their cost on a link with jitter.
 const LARGE_PAUSE: Duration = Duration::from_secs(2);
-/// The cooldown between large probes on a poor link that the quorum needs, since they delay real traffic.
+/// The cooldown between large probes on a poor link that the quorum needs, where probes delay real traffic.
 const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 
-/// The results of the probes to one member.
 #[derive(Debug, Default)]
 pub struct Prober {
     pub is_narrow: bool,

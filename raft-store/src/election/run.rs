@@ -39,10 +39,8 @@ pub trait Elector: Sync {
 
     fn election(&self) -> &Election;
 
-    /// Returns whether this member is fit to lead.
     fn may_lead(&self) -> bool;
 
-    /// Sends a pulse to `member`, and returns its response.
     fn exchange(&self, member: u64, pulse: Pulse) -> impl Future<Output = Option<Pulse>> + Send;
 
     /// Sends `member` a probe of at least `bytes`, without a timeout. Returns the response time, not counting
@@ -92,7 +90,6 @@ fn stable_index(elector: &impl Elector) -> u64 {
     both.map_or(0, |(committed, durable)| committed.index.min(durable.index))
 }
 
-/// Runs the election loop forever.
 pub async fn run<E: Elector>(elector: &E) {
     let (election, raft) = (elector.election(), elector.raft());
     let (timing, mut role) = (election.timing, RoleChanges::of(raft));
@@ -240,12 +237,12 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
         return None;
     }
-    // Measure the round trip now: the median lags behind a new delay, and the large probe will inflate it.
+    // Measure the round trip afresh, as the stored median lags, and before the large probe inflates it.
     let round_trip = pulse_round_trip().await?;
     let is_in_time = tokio::select! {
         biased;
         took = elector.probe(member, LARGE_BYTES) => took.map(|_| true)?,
-        // Count a timeout even if the member went silent, since the probe itself may have caused that.
+        // Count a timeout even if the member went silent, since the large probe may have clogged the link.
         _ = wait_running(elector, member, within + round_trip * LARGE_TRIPS) => false,
     };
     prober.large_ended(election.now(), is_in_time, round_trip);

@@ -3,7 +3,6 @@ use holdfast_tables::codec::OneVersion;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// The members' peer addresses, by member id.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct MemberAddrs {
     /// The log index of the membership that the addresses are from.

@@ -16,7 +16,6 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// Most entries that one replication read returns.
 const READ_ENTRIES_MAX: u64 = 1024;
 /// Most bytes that one replication read returns (a single larger entry still goes alone).
 const READ_BYTES_MAX: usize = 4 << 20;
@@ -69,7 +68,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
         let entries = self.read_off_thread(start, end, READ_ENTRIES_MAX, READ_BYTES_MAX).await?;
-        // openraft forbids an empty result, and purges no entry that a stream may still read.
+        // Fail on a gap: openraft forbids an empty result, and never purges entries that replication needs.
         if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
             return Err(io_error(format!("the log lacks entry {start}, which replication needs")));
         }
@@ -241,7 +240,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             // Do not wait for the purge: a crash before it finishes only leaves a longer log.
             return Ok(());
         }
-        // A snapshot replaced the whole log: later entries must not be written before the purge point.
+        // A snapshot replaced the whole log. Wait, so that no later entry is written before the purge is.
         Self::wait(purged).await
     }
 }

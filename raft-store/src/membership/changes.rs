@@ -22,11 +22,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The timeout for committing one step of a membership change.
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long removing a member waits for the others to have the saved files, and how often it polls.
+/// How long a removal waits for the remaining members to have all saved files, and how often it polls.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GUARD_POLL: Duration = Duration::from_millis(100);
 
@@ -61,8 +60,8 @@ pub fn check_removal(
     Ok(())
 }
 
-/// Returns the voters of `effective`, without any whose promotion is not fully `committed`. Until then a
-/// majority of the old voters is needed, so emptying an old voter's disk could stop the cluster.
+/// Returns the voters of `effective`, except those whose promotion is not fully `committed`. Showing such a
+/// voter could lead an operator to wipe an old voter's disk while the old voters' majority is still needed.
 pub fn settled_voters(
     effective: &Membership<u64, Member>,
     committed: &Membership<u64, Member>,
@@ -150,7 +149,7 @@ impl Present<'_> {
         let tls = self.replica.config.peer_tls.as_ref();
         let answer = ask(&peer_addr, tls, Opening::Identify).await;
         if let Some(id) = chosen {
-            // A request with an unused id adds a member only if a new process waits at the address.
+            // An unused member id is added only if a process without an id is waiting at the address.
             let waits = answer.as_ref().is_ok_and(|answer| answer.naming.is_none());
             if !waits || !CHOSEN_IDS.contains(&id) || self.used.ranges().len() >= MEMBER_ID_RANGES_MAX {
                 return Err(MemberError::NoSuchMember(id));
@@ -200,7 +199,7 @@ impl Present<'_> {
         if peer_listen.ip().to_canonical().is_loopback()
             && let Some(own) = self.nodes.get(&replica.id())
         {
-            // Dial this member's own name only to get it into the resolver's cache, which the check reads.
+            // Dial this member's own name only to cache its addresses, which the loopback check below reads.
             let _ = check_addr_reaches(replica, replica.id(), own).await;
         }
         let members = self.nodes.iter().map(|(id, node)| MemberAddresses {
@@ -356,7 +355,7 @@ pub async fn write(
         Ok(Ok(())) => Ok(()),
         Err(_) => Err(MemberError::OutcomeUnknown("it was not committed in time".into())),
         Ok(Err(RaftError::APIError(error))) => Err(match error {
-            // The first of two steps may be committed. If so, the next leader completes the change.
+            // The joint membership may already be committed. If so, the next leader completes the change.
             ClientWriteError::ForwardToLeader(_) => MemberError::NotLeader,
             ClientWriteError::LogEntryDiscarded(_) => {
                 MemberError::OutcomeUnknown("the leader changed in the meantime".into())

@@ -34,7 +34,6 @@ pub struct Waiting {
     pub(crate) shared: Arc<WaitingInner>,
 }
 
-/// A handle of a waiting process that does not keep the data directory open.
 #[derive(Clone)]
 pub struct WeakWaiting {
     shared: Weak<WaitingInner>,
@@ -52,7 +51,7 @@ pub struct WaitingInner {
     pub log: LogStore,
     /// The disk's cluster id and member id, once they are assigned.
     naming: watch::Sender<Option<Naming>>,
-    /// True if a member has dialled this address, expecting a member with another disk here.
+    /// True if a cluster has dialled this address, expecting one of its members whose disk is not this one.
     is_expected: AtomicBool,
     openings: Openings,
     /// Held while this process coordinates `cluster init`.
@@ -69,7 +68,7 @@ impl Waiting {
         let dir = config.data_dir.clone();
         let log_dir = config.data_dir.join("log");
         let lock = lock_usable_dir(&dir)?;
-        // Refuse a permanently stopped replica before it can be assigned another id.
+        // This fails for a replica that stopped for good over a wrong checksum, so it gets no new member id.
         Checksums::open(&dir)?;
         let opening = {
             let log_dir = log_dir.clone();
@@ -240,7 +239,7 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");
             OpeningReply::Identified { identity, naming: Some(held) }
         }
-        // Refuse at `Identify`, the first step of an init or an addition, before anything has changed.
+        // `Identify` is the first step of `cluster init` and of adding a member, so nothing has changed yet.
         Opening::Identify if is_from_another_machine && is_local_url(url) => {
             OpeningReply::Refused(Refusal::Other(format!(
                 "it advertises {url}, which other machines cannot reach: change its --listen or --advertise-url"

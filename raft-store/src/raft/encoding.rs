@@ -174,7 +174,6 @@ pub fn encode_entry(entry: &LogEntry) -> Result<Vec<u8>, io::Error> {
     })
 }
 
-/// Decodes an entry that was stored or sent with `index`.
 pub fn decode_entry(index: u64, bytes: &Bytes) -> Result<LogEntry, StateError> {
     let damaged = |what: &str| StateError::Damaged(format!("log entry {index}: {what}"));
     let (header, rest) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(|| damaged("too short"))?;

@@ -10,7 +10,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftStateMachine;
 use openraft::{Raft, RaftTypeConfig};
 
-/// Handles a vote request as if the leader had handed over to the candidate, which bypasses the lease.
+/// Handles a vote request as if the leader had handed over to the candidate, to bypass the leader lease.
 pub async fn vote_despite_lease<C, SM>(
     raft: &Raft<C, SM>,
     mut request: VoteRequest<C>,
@@ -25,7 +25,7 @@ where
     if response.vote_granted || response.vote == own {
         return Ok(response);
     }
-    // Retry with the vote from the response: the metrics show a vote only once it is durable.
+    // Retry with the vote from the response, since the metrics lag: they show a vote only once it is durable.
     request.leadership_transfer_from = Some(response.vote);
     raft.vote(request).await
 }

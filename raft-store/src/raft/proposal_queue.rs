@@ -61,8 +61,8 @@ impl ProposalQueue {
         result.await.ok()
     }
 
-    /// Runs `poll`, then queues all of its proposals as one message, so that they share a commit instead of
-    /// waiting for the first. `poll` must not propose to another replica's queue.
+    /// Runs `poll`, then queues everything that it proposed as one message, so that the proposals share one
+    /// commit. `poll` must not propose to another replica's queue.
     pub fn gather<T>(&self, poll: impl FnOnce() -> T) -> T {
         let (polled, gathered) =
             GATHERED.sync_scope(RefCell::default(), || (poll(), GATHERED.with(RefCell::take)));
@@ -108,7 +108,7 @@ impl Groups {
     }
 }
 
-/// Yields to openraft and then to other threads, so that on a busy CPU their proposals make the next group.
+/// Yields to openraft and then to other threads, so that on a busy CPU their proposals join the next group.
 /// Returns at once if a core is free, and otherwise costs up to one time slice.
 async fn yield_to_proposers() {
     tokio::task::yield_now().await;

@@ -1,6 +1,6 @@
 //! Divides the limit on open files between a replica and the rest of its process.
 
-/// Each database may keep 1/32 of the limit open as table files.
+/// Each database's open table files may use 1/32 of the process's limit on open files.
 const TABLES_FRACTION: u64 = 32;
 /// The bounds on a database's open table files. The minimum is RocksDB's. A file holds up to 64 MiB of the
 /// state, or 4 MiB of the log.
@@ -10,7 +10,7 @@ const TABLES_MAX: u64 = 1024;
 const DATABASES: u64 = 4;
 /// A database's other open files: write-ahead logs, manifest, info log and tables being written.
 const OTHER_PER_DATABASE: u64 = 12;
-/// Incoming connections from peers may use 1/8 of the limit.
+/// Incoming connections from peers may use 1/8 of the limit on open files.
 const PEERS_FRACTION: u64 = 8;
 /// The bounds on incoming connections from peers. Three members need about a dozen.
 const PEERS_MIN: u64 = 64;
@@ -18,12 +18,10 @@ const PEERS_MAX: u64 = 256;
 /// Descriptors for outgoing peer connections, snapshot transfers and the process itself.
 const OTHERS: u64 = 32;
 
-/// Returns the process's soft limit on open files.
 pub fn limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the kernel fills in a structure that we own.
     let code = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    // Fall back to the usual default.
     if code == 0 { limit.rlim_cur } else { 1024 }
 }
 
@@ -41,10 +39,10 @@ pub fn reserve(limit: u64) -> u64 {
     DATABASES * (tables(limit) + OTHER_PER_DATABASE) + peers(limit) + OTHERS
 }
 
-/// Limits the table files that a database keeps open.
 pub(crate) fn bound(options: &mut rocksdb::Options) {
     options.set_max_open_files(i32::try_from(tables(limit())).unwrap_or(i32::MAX));
-    // An open then loads at most 16 tables, so avoid the default of 15 threads per column family.
+    // Opening a database then loads at most 16 table files, which needs none of the default 15 extra threads
+    // per column family.
     options.set_max_file_opening_threads(1);
 }
 

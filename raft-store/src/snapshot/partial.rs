@@ -27,7 +27,7 @@ const READ_BYTES: usize = 1 << 20;
 pub struct ResumePoint {
     /// The index, in the header's list, of the first incomplete file.
     pub file: usize,
-    /// How many bytes of that file have arrived.
+    /// How many bytes of the first incomplete file have arrived.
     pub offset: u64,
     /// The CRC-32 of all bytes that have arrived, across all files.
     pub crc: u32,
@@ -140,7 +140,6 @@ impl Partial {
         })
     }
 
-    /// Discards the received files, so that the transfer starts over.
     pub fn restart(&self) -> io::Result<()> {
         remove_dir_if_there(&self.dir)?;
         std::fs::create_dir_all(&self.dir)

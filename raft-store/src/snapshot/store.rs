@@ -78,7 +78,7 @@ pub enum PartialDownload {
 
 /// Deletes the leftovers below `root`. Keeps the newest complete snapshot, and returns its path.
 pub fn tidy(root: &Path, partial: PartialDownload) -> io::Result<Option<PathBuf>> {
-    // Sync first: a process may have died between a rename and its sync.
+    // Sync the directory first, since an earlier process may have died after a rename that it had not synced.
     sync_dir(root)?;
     let mut complete = Vec::new();
     for entry in std::fs::read_dir(root)? {
@@ -147,7 +147,6 @@ impl Snapshots {
         &self.root
     }
 
-    /// Permanently stops building snapshots.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }

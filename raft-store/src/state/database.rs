@@ -26,7 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The Bloom filters' bits per row.
 const BLOOM_BITS: f64 = 10.0;
-/// A memtable's allocation step. With RocksDB's 1 MiB, a few rows per table would fill the smallest budget.
+/// A memtable's allocation step. With RocksDB's default of 1 MiB, a few rows in each table would use up the
+/// smallest memory budget.
 const ARENA_BLOCK_BYTES: usize = 128 << 10;
 
 /// The row of `meta` with the log id of the last applied entry.
@@ -84,7 +85,7 @@ fn table_options(cache: &Cache, memory: StateMemory, pace: &CompactionPace) -> O
     pace.install(&mut options);
     options.set_write_buffer_size(memory.write_buffers_bytes() / 2);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
-    // Add a Bloom filter to memtables: most reads are point lookups, and those of new names and ids miss.
+    // Add a Bloom filter to memtables, since most reads are point lookups, often of rows that do not exist.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.01);
     options
@@ -135,7 +136,6 @@ impl OpenDb {
         })
     }
 
-    /// Locks the write buffer's layers, which hold the commits that are not flushed yet.
     pub fn layers(&self) -> RwLockReadGuard<'_, Layers> {
         self.layers.read()
     }
@@ -176,8 +176,8 @@ impl OpenDb {
         }
         // `flushing` serializes the writes, as `LowerBounds::write` requires.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
-        // Sync, which delays no response. Without it, a power loss could drop the end of one WAL file but
-        // keep the next, and RocksDB would not notice the hole.
+        // Sync the write; no client waits for it. Otherwise a power loss could drop the end of one WAL file
+        // but keep the next, and RocksDB would not notice the hole.
         let in_flight = self.timer.begin();
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));

@@ -25,7 +25,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
-/// The approximate memory overhead of a buffered row.
 const ROW_EXTRA_BYTES: usize = 96;
 
 /// A row key, stored inline if it is short, as most are.
@@ -112,8 +111,8 @@ impl Rows {
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    /// An arena of all values, including overwritten ones. Separate allocations would be freed a second
-    /// later, so the state thread would keep getting memory that is cold in the CPU cache.
+    /// An arena of all values, including overwritten ones. Separate allocations would be freed only by the
+    /// flush a second later, so the allocator would keep returning memory that is cold in the CPU cache.
     values: Vec<u8>,
     /// The memory used by keys and per-row overhead.
     key_bytes: usize,
@@ -139,7 +138,7 @@ impl Layer {
         Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }
     }
 
-    /// Returns true for a row of `actions` that an entry of this layer created, so that nothing older has it.
+    /// Returns true for a row of `actions` that was created in this layer, and so exists nowhere below it.
     fn is_new(&self, table: Table, key: &[u8]) -> bool {
         let made = || key.get(..row_keys::ACTION_BYTES).and_then(row_keys::split_action);
         table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)
@@ -182,7 +181,6 @@ impl Layer {
         self.key_bytes += (rows.len() - before) * row_bytes;
     }
 
-    /// Returns the layer's approximate memory use.
     pub fn bytes(&self) -> usize {
         self.key_bytes + self.values.len()
     }

@@ -16,18 +16,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// The idle time after which a leader proposes an empty entry. Outage detection (`QUIET_MS_MAX`) needs it.
+/// The idle time after which a leader proposes an empty entry, so that a longer gap in the log means an
+/// outage. `QUIET_MS_MAX` relies on this value.
 pub const TICK_AFTER_MS: u64 = 1_000;
-/// The idle time after which a leader pads the log to the next checksum, so that replicas compare all writes.
+/// The idle time after which a leader appends empty entries up to the next index at which replicas compare
+/// checksums, so that the last writes are compared too.
 const COMPARE_AFTER_MS: u64 = 10_000;
 /// Most bytes of log entries between two snapshots. The log keeps two such intervals, plus files left by the
 /// last purge. During a transfer it keeps one more, and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 /// Most consecutive sweep or time-limit entries before the other duties are checked again.
 const IN_A_ROW_MAX: usize = 64;
-/// After this many election timeouts without a leader, a replica stands for election even if its disk is
-/// unfit, since it may have the newest log and so be the only one that can win. It then replicates and steps
-/// down.
+/// After this many election timeouts without a leader, a replica stands even if its disk is unfit to lead. It
+/// may have the newest log, so that no other can win. It replicates that log and then steps down.
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
 /// The delay before retrying a request that produced no snapshot, for example while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
@@ -144,7 +145,7 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     let appended = replica.storage.log.appended_bytes();
     replica.storage.snapshots.transfers.set_appended_bytes(appended);
     if index != last.0 {
-        // Purge up to the previous snapshot: openraft keeps a fixed number of entries, whatever their size.
+        // Purge up to the previous snapshot, or openraft would keep a fixed number of entries of any size.
         if last.0 > 0 {
             let _ = replica.raft.trigger().purge_log(last.0).await;
         }
@@ -184,12 +185,12 @@ pub fn due_time_limits<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Opti
 
 /// Returns the current cluster time by this leader's clock.
 fn now_ms(replica: &Replica, term: u64) -> u64 {
-    // Before this term's first stamp there is no live clock, so fall back to the applied time.
+    // The leader's clock runs only from its first entry of this term. Until then, use the applied time.
     replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms)
 }
 
-/// Builds the command that forms the cluster. Only a restored member has no `founding`, and then `apply`
-/// takes the lease, retention and format level from the restore's record.
+/// Builds the command that forms the cluster. A restored member has no `founding` settings; applying the
+/// command then takes the lease, retention and format level from the restore's record.
 fn form(replica: &Replica) -> Command {
     let founding = replica.naming.founding.as_ref();
     Command::FormCluster(FormCluster {

@@ -16,7 +16,7 @@ use crate::raft::types::{LeaderId, LogEntry, LogId, Vote};
 use openraft::RaftTypeConfig;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
-/// Returns the full or partial response of `target` if it is predictable, so the request need not be sent.
+/// Predicts `target`'s response to all or part of an append, if possible, so that part need not be sent.
 pub fn predicted_response<C>(
     request: &AppendEntriesRequest<C>,
     target: u64,

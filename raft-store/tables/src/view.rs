@@ -45,7 +45,6 @@ impl<R: ReadState> View<R> {
         Ok(self.read(Table::Meta, row_keys::PROGRESS)?.unwrap_or_default())
     }
 
-    /// Returns the record of the restore, or `None` if the cluster was not restored from a backup.
     pub fn restored(&self) -> Result<Option<RestoredRecord>, StateError> {
         self.read(Table::Meta, row_keys::RESTORED)
     }

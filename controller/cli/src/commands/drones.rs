@@ -225,7 +225,6 @@ fn left(backends: u64, unsaved: u64) -> String {
     }
 }
 
-/// Returns the `given` cluster, or else the only cluster that has a drone called `name`.
 async fn cluster_of(client: &Client, name: &str, given: Option<String>) -> Result<String, CliError> {
     match given {
         Some(cluster) => Ok(cluster),

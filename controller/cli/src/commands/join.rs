@@ -179,7 +179,8 @@ fn unchanged(error: ClientError) -> CliError {
     CliError::Failed(format!("nothing was changed: {}", machine::plain(error.into())))
 }
 
-/// Returns the token's roles. Once the token admits no more controllers, returns only drone, or else proxy.
+/// Returns the roles that the token allows. If it has used up its controller admissions, returns a single
+/// role: drone if allowed, or else proxy.
 fn default_roles(token: &JoinTokenInfo) -> BTreeSet<MachineRole> {
     let is_used_up = token.roles.contains(&MachineRole::Controller) && token.controllers_left == 0;
     let other = [MachineRole::Drone, MachineRole::Proxy].into_iter().find(|role| token.roles.contains(role));
@@ -227,7 +228,7 @@ async fn check_network(
     let greeting = random_hex();
     let is_controller = machine.has(MachineRole::Controller);
     let mut greeters = tokio::task::JoinSet::new();
-    // If a port cannot be bound, the problem is local, or the controller from an earlier run holds it.
+    // Skip a port that cannot be bound: the problem is local, or the controller of an earlier run holds it.
     let mut listen = async |port: u16| {
         let listener = TcpListener::bind(machine.at(port)).await.ok()?;
         let greeting = greeting.clone();
@@ -317,7 +318,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only warn: the backup's URL is known only after admission, when failing would strand a new controller.
+    // Only warn: this check needs admission first, and failing now would strand a new controller.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

@@ -69,7 +69,7 @@ impl Restarter<'_> {
         Some(format!("The files of {} belong to version {last}. {}", named(key), last_saves(&earlier)))
     }
 
-    /// Tries the current version on `keys`, one at a time. Returns a line for each key on which it fails.
+    /// Tries the template's current version on each pinned key in turn. Returns a line per failed key.
     pub(crate) async fn unpin_all(
         &self,
         history: &TemplateHistory,

@@ -102,7 +102,8 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     member
 }
 
-/// Returns the bytes that a lock counts for in a renewal request. A name has no control characters to escape.
+/// Returns the bytes that a lock takes in a renewal request. Names have no control characters, so JSON
+/// escapes only quotes and backslashes.
 fn room_for(name: &str) -> u32 {
     let bytes = LOCK_FRAME_BYTES + name.len() + name.matches(['"', '\\']).count();
     u32::try_from(bytes.max(LOCK_BYTES_MIN)).unwrap_or(u32::MAX)

@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two reports to the controller that a backend is in use. It is the same in Plane's proxy.
 const KEEP_ALIVE_MS: u64 = 7_000;
-/// Idle timeout of pooled connections. It is short, since drones count a backend with an open one as in use.
+/// Idle timeout of pooled connections. It is short, since an open connection keeps a backend from being idle.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// Maximum idle time of a connection reused for a request that can't be retried, as the backend may close it.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
-/// Maximum idle time of a connection reused for a key URL request. A request written to a dead machine is
-/// lost, whereas a failed connect moves on to the next backend, so only bursts share connections.
+/// Maximum idle time of a connection that is reused for a key URL request. It is short because a request
+/// written to a dead machine is lost, whereas after a failed connect it can go to the key's next backend.
 const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
 
 const NEVER: u64 = u64::MAX;
@@ -137,8 +137,8 @@ impl Backend {
         self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
     }
 
-    /// Takes a very recent connection for a key URL request, or else closes all idle ones, since a backend
-    /// may serve only one connection at a time.
+    /// Takes a connection that was used a moment ago, for a key URL request. If there is none, closes all
+    /// idle connections, since a backend may serve only one connection at a time.
     pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
         let fresh = self.take_idle(IDLE_MAX_FOR_KEYS);
         if fresh.is_none() || self.ending.lock().is_cancelled() {
@@ -148,8 +148,8 @@ impl Backend {
         fresh
     }
 
-    /// Takes a connection idle for at most `idle_max`, preferably this worker's. Another worker's is better
-    /// than a new one, since a backend may serve only one at a time.
+    /// Takes a connection that has been idle for at most `idle_max`, preferably one of this thread. Another
+    /// thread's is better than a new one, since a backend may serve only one connection at a time.
     fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
         let worker = thread::current().id();
         let now = Instant::now();

@@ -29,7 +29,6 @@ fn is_reserved(name: &HeaderName) -> bool {
     RESERVED.iter().any(|reserved| letters().take(reserved.len()).eq(reserved.iter().copied()))
 }
 
-/// Removes the headers, or trailers, that only the proxy may set.
 pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
     let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
     for name in reserved {

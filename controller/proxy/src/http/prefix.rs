@@ -13,21 +13,21 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use std::net::SocketAddr;
 
-/// The minimum length of a token issued by one connect request. It holds a nonce, a tag and a secret.
+/// The minimum length of a token issued by one connect request, which has a nonce, a tag and a secret.
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
-/// The minimum length of a static token, which all users of a backend share. It holds a secret.
+/// The minimum length of a static token, which all users of a backend share and which contains a secret.
 pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;
 /// Limits the growth of a response's headers. Tokens are long, and a backend can send thousands of links.
 const GROWTH_BYTES_MAX: usize = 64 * 1024;
 
-/// Guesses from its shape whether `segment` is a token. A lookup would delay each link and fail in outages.
+/// Guesses from its shape whether `segment` is a token. Asking a controller would delay each rewritten link,
+/// and would fail during outages.
 fn looks_like_token(segment: &str) -> bool {
     let is_static = segment.starts_with(STATIC_TOKEN);
     segment.len() >= if is_static { STATIC_TOKEN_BYTES_MIN } else { ISSUED_TOKEN_BYTES_MIN }
         && segment.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
 }
 
-/// Returns the first segment of `path`, without any query or fragment.
 fn first_segment(path: &str) -> &str {
     path.strip_prefix('/').and_then(|path| path.split(['/', '?', '#']).next()).unwrap_or_default()
 }
@@ -72,7 +72,6 @@ pub(crate) fn hide_other_tokens(headers: &mut HeaderMap, token: &str) {
 /// Adds the `/TOKEN` prefix to the URLs in the headers of one response.
 pub(crate) struct Prefix<'a> {
     token: &'a str,
-    /// The host that the client has asked for.
     host: &'a HeaderValue,
     is_tls: bool,
     backend: SocketAddr,
@@ -158,7 +157,7 @@ impl<'a> Prefix<'a> {
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// Adds `/TOKEN` to a cookie's `Path`. A `Path=/` cookie must outlive the token: see `cookie_scope`.
+    /// Adds `/TOKEN` to a cookie's `Path`. Leaves `Path=/` to `cookie_scope`, as it must outlive the token.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

@@ -17,7 +17,6 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 /// How long a client may pause while the rest of its body is discarded.
 const DISCARD_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// Why a request body could not be read to its end.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BodyError {
     #[error("the client sent nothing for {0:?}")]
@@ -30,13 +29,12 @@ pub(crate) enum BodyError {
 pub(crate) struct RequestBody {
     /// The client's body; `None` once it has ended or failed.
     incoming: Option<Incoming>,
-    /// The read timeout for each part of the body.
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
     /// Whether the rest of the body is read and discarded if the request is refused.
     discards: bool,
-    /// Whether the client waits for `100 Continue`, which the first read sends.
+    /// Whether the client is waiting for `100 Continue`, which is sent when the body is first read.
     is_withheld: bool,
     /// Notified whenever a part is forwarded to the backend.
     progress: Option<Arc<Notify>>,

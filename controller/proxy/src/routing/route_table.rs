@@ -49,7 +49,7 @@ pub(crate) type Answer = watch::Sender<Progress>;
 
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
-    /// The lookup is pending. A request that times out gets this response.
+    /// The lookup is pending. A request that times out waiting for it gets this error.
     Waits(ProxyError),
     /// The lookup is over, with its result or the error response for the waiting requests.
     Answered(Result<Found, ProxyError>),
@@ -80,7 +80,6 @@ pub(crate) enum Lookup {
 
 struct CachedRoute {
     route: Arc<Route>,
-    /// When a controller last confirmed the route.
     confirmed_ms: u64,
     /// How long the route may be used unconfirmed: the ttl of the backend's key. After that long the backend
     /// may have terminated unnoticed, and its port may belong to another backend.
@@ -103,10 +102,8 @@ impl CachedRoute {
     }
 }
 
-/// A pending lookup that requests are waiting for.
 struct Awaited {
     answer: Arc<Answer>,
-    /// When the lookup was last sent to a controller.
     asked_ms: u64,
 }
 
@@ -131,7 +128,8 @@ pub(crate) struct Routes {
 impl Routes {
     /// Looks `token` up in the cache, and queues any needed query for [`Self::take_questions`].
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
-        // A `Find` lookup may use a `Start` lookup's route, but not refresh it, which could start a backend.
+        // A `Find` lookup may use the route that a `Start` lookup cached. It must not refresh that route,
+        // since repeating the `Start` could start a backend.
         if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
             let start = Question { verb: Verb::Start, ..find }.to_string();
             let known = self.known.get(start.as_str());
@@ -139,7 +137,7 @@ impl Routes {
                 return Lookup::Known(known.route.clone());
             }
         }
-        // Join a pending lookup. By invariant 5, any cached route for this token is too old to use.
+        // Join a pending lookup. There is one only while the token has no cached route that is usable.
         if let Some(awaited) = self.awaited.get(token) {
             return Lookup::Awaited(awaited.answer.clone());
         }

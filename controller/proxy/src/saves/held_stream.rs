@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum size of one piece. Reads use a stack buffer, so a quiet connection keeps no buffer.
+/// Maximum bytes per read from the backend. Reads use a stack buffer, so a quiet connection keeps no buffer.
 const PIECE_BYTES_MAX: usize = 32 * 1024;
 
 /// Marks a 101 response whose tunnel waits for file saves. A client may take EOF as confirmation of its
@@ -20,7 +20,7 @@ pub(crate) struct HeldStream<S> {
     stream: S,
     /// The bytes that wait for a save. An empty piece marks the end of the stream.
     gate: Gate<Bytes>,
-    /// The unread rest of the last piece that left the gate.
+    /// The unread rest of the last piece that `gate` released once the backend's files were saved.
     saved: Bytes,
     has_ended: bool,
     /// A read error, reported after the buffered bytes. It confirms no write, so it waits for no save.

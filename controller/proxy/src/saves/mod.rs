@@ -52,7 +52,8 @@ pub(crate) struct Wait {
 }
 
 impl Wait {
-    /// Polls for the save, and succeeds at most once. Failures are counted here, so once for each response.
+    /// Polls for the save, and succeeds at most once. A failure is counted in the metrics here, so that each
+    /// dropped response counts once.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
         let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
@@ -80,7 +81,8 @@ struct PendingSave {
 
 #[derive(Default)]
 struct SaveQueue {
-    /// The waits for each backend's next save request. Exactly the backends in `due` or `in_flight` have one.
+    /// The waits for each backend's next save request. A backend has an entry here exactly while it is in
+    /// `due` or `in_flight`.
     next: HashMap<Arc<Writer>, Waits>,
     due: Vec<Arc<Writer>>,
     in_flight: PendingRequests<PendingSave>,
@@ -92,7 +94,7 @@ pub(crate) struct Saves {
     pub(crate) is_due: Notify,
     /// The total bytes of all backends' responses that are buffered until a save.
     pub(crate) held_bytes: AtomicUsize,
-    /// Tracks the waits, so that a stopping proxy can drain them.
+    /// Tracks the tasks that wait for saves, so that a stopping proxy can let them finish.
     waiting: TaskTracker,
     timeout_ms: u64,
     metrics: Arc<Metrics>,

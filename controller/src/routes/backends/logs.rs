@@ -58,7 +58,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// Describes a route that calls [`DroneReader::stream`].
+/// Adds to the OpenAPI description of a route that calls [`DroneReader::stream`].
 pub fn responds_with_output(operation: Operation) -> Operation {
     operation
         .query(
@@ -285,7 +285,7 @@ fn text(logs: &LogLines) -> String {
     logs.lines.iter().chain(&problem).flat_map(|line| [line.as_str(), "\n"]).collect()
 }
 
-/// Returns why the drone is not worth waiting for. A briefly silent drone may still reconnect.
+/// Returns why the drone counts as gone, or `None` if it was silent only briefly and may still reconnect.
 fn why_gone(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     drone: &DroneRecord,

@@ -78,7 +78,6 @@ async fn save_completely(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     ))
 }
 
-/// Saves the key's files as the checkpoint `name`.
 async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, Failure> {
     check_checkpoint_name(&name)?;
     save_completely(app, &key).await?;
@@ -123,7 +122,7 @@ async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<
     let key = key_of(&name, &namespace)?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
-    // Also accept a save id, under which a requested save without a name is retained.
+    // Also accept a save id, since a save that was requested without a name is kept under its id.
     if checkpoint.parse::<holdfast_api::files::SaveId>().is_err() {
         check_checkpoint_name(&checkpoint)?;
     }

@@ -139,7 +139,7 @@ async fn acquire(
 }
 
 /// Acquires a lock without queueing, or fails with [`Failure::would_wait`]. The key is freed again unless the
-/// attempt is [handed over](Attempt::hand_over).
+/// caller marks the token as delivered, with [`Attempt::hand_over`].
 pub async fn acquire_now(
     app: &App,
     caller: &Caller,
@@ -189,7 +189,6 @@ fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
         || !view.key_settings(&key.namespace, &key.name)?.hosts.is_empty())
 }
 
-/// Checks that `ttl_ms` is within the cluster's limits for a lock, and returns it.
 fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
     if ttl_ms > cluster.ceiling_ms() {
         let problem = format!(
@@ -204,9 +203,9 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
     }
 }
 
-/// Returns true if a request should propose its claim once before it joins the queue.
+/// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // A batched call cannot queue, so a follower always tries: it may not have applied the last release yet.
+    // On a follower, which may not have applied the lock's last release, a call that cannot queue must try.
     let is_unsure = !may_queue && leader_id(app) != Some(app.store.id());
     is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
 }
@@ -232,7 +231,7 @@ async fn take_lock(
             return Err(Failure::would_wait());
         };
         let outcome = match answer.outcome {
-            // Renew a replayed grant, since it may be about to expire or its first attempt may be withdrawn.
+            // Renew a grant that was replayed for a retry, since it may be about to expire or be withdrawn.
             Outcome::Locked { token, .. } if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };

@@ -69,7 +69,8 @@ fn token_info(token: JoinTokenRecord, now_ms: u64) -> JoinTokenInfo {
     JoinTokenInfo { name, roles, controllers_left, expires_in_ms: expires_at_ms.saturating_sub(now_ms) }
 }
 
-/// Returns the member's URL, or the default URL if it has been down since this controller started.
+/// Returns the member's URL. If the member has been down since this controller started, guesses it from the
+/// peer address and the default port.
 fn member_url(member: &MemberStatus) -> String {
     let host = member.peer_addr.rsplit_once(':').map_or("", |(host, _)| host);
     member.url.clone().unwrap_or_else(|| format!("https://{host}:{API_PORT}"))

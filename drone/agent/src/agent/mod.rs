@@ -78,9 +78,7 @@ pub const STOP_MS_MAX: i64 = 30_000;
 pub const STOP_KILL_MS: i64 = 3_000;
 /// How long a stopping drone waits for the last acknowledgements once its backends are gone.
 pub const STOP_REPORT_MS: i64 = 3_000;
-/// Interval between repeated notices that this drone is draining.
 const DRAINING_AGAIN_MS: i64 = 1_000;
-/// Interval between retries of failed disk operations.
 const RETRY_MS: i64 = 1_000;
 /// Limit on a backend's actions that wait to become durable. Controllers resend any others.
 const ACTIONS_PER_BACKEND_MAX: usize = 8;
@@ -120,7 +118,6 @@ pub struct Start {
     pub found: Vec<String>,
     /// The backends that have a live guard on this machine, even if their directory is gone or elsewhere.
     pub guarded: BTreeSet<String>,
-    /// The random seed for renewal jitter.
     pub seed: u64,
 }
 
@@ -147,18 +144,16 @@ pub struct Agent {
     found_at_start: BTreeSet<String>,
     /// When each backend's current phase times out.
     timers: Schedule<String>,
-    /// The number of backends that are not over.
+    /// The number of backends that have not ended.
     alive: usize,
     /// The number of backend directories, found at startup, that have not been read yet.
     unread: usize,
-    /// The number of the open session, if any.
     session: Option<u64>,
-    /// The highest session number seen so far.
     newest_session: u64,
     listing: Option<Listing>,
     /// The cluster's default lease timing, fixed when the cluster was formed.
     lease: Option<LeaseConfig>,
-    /// The cluster's ceiling for ttls, if it is above the expiry of `lease`.
+    /// The longest ttl that the cluster allows, if that exceeds the default in `lease`.
     max_ttl_ms: Option<u64>,
     cluster: Cluster,
     stopping: Option<Stopping>,
@@ -248,7 +243,6 @@ impl Agent {
         }
     }
 
-    /// Handles the renewals, deadlines and timers that are due at `now`.
     fn due(&mut self, now: i64) {
         let mut renewals = Vec::new();
         let jitter = &mut self.jitter;
@@ -368,7 +362,7 @@ impl Agent {
         self.backends.iter().filter(|(_, backend)| backend.is_alive()).map(|(id, _)| id)
     }
 
-    /// Returns the shortest renewal window of any key in milliseconds, or `None` without keys.
+    /// Returns the shortest time from any key's due renewal to its soft deadline, or `None` without keys.
     pub fn renewal_room_ms(&self) -> Option<u64> {
         self.keeper.room_ms(self.lease)
     }
@@ -430,7 +424,7 @@ impl Agent {
     /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // The leader paces its starts for kept keys and alarms by the `waiting` report, so send it at once.
+        // The leader starts kept keys and alarms only as fast as drones report `waiting`, so report at once.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();
@@ -457,12 +451,13 @@ impl Agent {
         }
     }
 
-    /// Returns false if the backend's spawn ruled out an idle limit, so that its connections need no polling.
+    /// Returns false if the backend was spawned without an idle limit, so its connections need no polling.
     pub fn may_have_idle_limit(&self, id: &str) -> bool {
         self.backends.get(id).is_none_or(|backend| !backend.options.no_idle_limit)
     }
 
-    /// Returns the drone time at which the grace period ends, counted from now or from the end of the drain.
+    /// Returns the drone time at which a terminating backend's grace period ends. The period starts `now`, or
+    /// when the wait for the backend's open requests ends.
     fn grace_until(&self, id: &str, now: i64) -> i64 {
         let options = self.backends.get(id).map(|backend| &backend.options);
         let from = self.drains.until(id).unwrap_or(now);
@@ -513,7 +508,7 @@ impl Agent {
                 *desired
             });
         if let Some(desired) = first_answer {
-            // Record readiness in the guard, so that a later drone does not probe for it again.
+            // Record readiness in the guard, so that a restarted drone does not probe the backend again.
             self.set_desired(id, desired);
         }
         self.carry_out(id, changes, self.grace_until(id, now), now);
@@ -521,7 +516,7 @@ impl Agent {
             self.watch_connections(id);
         }
         if failed || (exited && !ends_softly) {
-            // Stop renewing, except in a soft termination, which needs the key for its grace period.
+            // Stop renewing the key, except in a soft termination, which needs it for the grace period.
             self.keeper.ending(id, TerminationKind::Hard);
         }
         if gone {
@@ -572,7 +567,8 @@ impl Agent {
         self.finish_move(now);
     }
 
-    /// Unblocks spawns of an adopted backend's key, once its renewal is answered or the backend is over.
+    /// Lets spawns for an inherited backend's key proceed. Called once that backend's lease renewal is
+    /// answered, or the backend has ended.
     fn confirmed(&mut self, id: &str) {
         let Some(key) = self.backends.get_mut(id).and_then(|backend| backend.delays.take()) else { return };
         if let Some(delaying) = self.delaying.get_mut(&key) {

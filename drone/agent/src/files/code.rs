@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// The number of each template's most recently used versions that are kept for wakes and rollbacks.
+/// How many recently used code versions to keep per template, for restarts of idle keys and for rollbacks.
 const RECENT_VERSIONS: usize = 3;
 const RECENT_KEPT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// Minimum retention of any version, so that a prefetch lasts until its deploy reaches this drone.
@@ -23,7 +23,6 @@ impl CodeVersion {
     }
 }
 
-/// The retention policy for unused versions.
 #[derive(Debug)]
 pub enum CodeRetention {
     Usual,
@@ -34,7 +33,8 @@ pub enum CodeRetention {
 }
 
 impl CodeRetention {
-    /// Returns the expired `versions`, each given with its last use. A use after `now` never expires.
+    /// Returns those of `versions` that have expired. Each is paired with the time of its last use, and never
+    /// expires if that is after `now`.
     pub fn expired(&self, mut versions: Vec<(CodeVersion, Instant)>, now: Instant) -> Vec<CodeVersion> {
         versions.sort_by_key(|(version, used_at)| Reverse((*used_at, version.save)));
         let mut ranks: HashMap<String, usize> = HashMap::new();

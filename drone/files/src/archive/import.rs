@@ -145,7 +145,8 @@ fn node(kind: Kind, member: &Member) -> Option<Node> {
     })
 }
 
-/// Cuts a member's segments into blocks. Segments may share a block, and blocks without any are skipped.
+/// Cuts the data segments of a possibly sparse archive member into blocks. Segments may share a block, and
+/// blocks that are entirely holes are skipped.
 fn read_blocks(
     reader: &mut TarReader<impl Read>,
     member: &Member,

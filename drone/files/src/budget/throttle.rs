@@ -17,11 +17,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A namespace stays active for this long after a client has waited for it.
 const ACTIVE_FOR: Duration = Duration::from_secs(3);
-/// A burst of uploads is unthrottled for this long, enough for most wakes. As long a pause ends the burst.
+/// A burst of uploads is unthrottled for this long, which is enough for most keys that wake briefly. A pause
+/// of the same length ends the burst.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// A start or download that takes longer releases its permit, since this machine is not its bottleneck.
+/// A start or download releases its permit after this long, since this machine is then not its bottleneck.
 const HOLD_MAX: Duration = Duration::from_millis(250);
-/// After work that had to queue, its permit cools down for this multiple of the work's duration.
+/// After work that had to queue, its permit stays taken for this multiple of the work's duration.
 const COOLDOWN_FACTOR: u32 = 2;
 /// The longest that throttled work yields to another namespace's [`Awaited`] work.
 const YIELD_MAX: Duration = Duration::from_millis(50);
@@ -79,7 +80,7 @@ struct Throttle {
 
 #[derive(Default)]
 struct State {
-    /// When each namespace was last waited for, and an `Arc` whose clones count its [`Awaited`] guards.
+    /// For each namespace, when a client last waited for it, and an `Arc` that each [`Awaited`] guard clones.
     active: HashMap<String, (Instant, Arc<()>)>,
     loads: HashMap<String, NamespaceLoad>,
 }
@@ -88,7 +89,7 @@ struct NamespaceLoad {
     /// Permits for starts and downloads, which cost CPU and disk.
     local: Arc<Semaphore>,
     uploads: Arc<Semaphore>,
-    /// The start times of the first and the latest pack in the current burst.
+    /// When the first and the latest pack of the current burst of uploads began.
     packs: Option<(Instant, Instant)>,
 }
 

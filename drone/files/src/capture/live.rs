@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// How often saves verify that the objects they reuse still exist, since one lost object ruins them all.
+/// How often a save checks that the objects it reuses still exist. One lost object ruins all later saves.
 const CHECK_INTERVAL_MS: u64 = 60_000;
 /// The most objects whose existence one save checks, since a client's response may wait for the save.
 const CHECKED_OBJECTS_MAX: usize = 64;
@@ -39,7 +39,7 @@ const SCANS_MAX: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accuracy {
     Exact,
-    /// A file whose timestamps can't be trusted may look unchanged if it changes back and forth meanwhile.
+    /// A file with untrusted timestamps may look unchanged if it changes back and forth during the check.
     Inexact,
 }
 
@@ -47,7 +47,6 @@ pub enum Accuracy {
 #[derive(Clone)]
 pub struct LiveFiles {
     state: Arc<Mutex<LiveState>>,
-    /// Forces the next save, even if nothing has changed.
     must_save: Arc<AtomicBool>,
     slow_files: Arc<parking_lot::Mutex<Option<String>>>,
     pool: WatchPool,
@@ -63,7 +62,7 @@ struct LiveState {
     cooldown_until: Instant,
 }
 
-/// The files that live saves have assumed to be unchanged since the save `base`.
+/// The files that saves of a running backend have assumed to be unchanged since the save `base`.
 pub(crate) struct AssumedUnchanged {
     pub base: SaveId,
     pub inodes: HashMap<SavedId, Inode>,
@@ -90,7 +89,8 @@ impl LiveFiles {
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // Bound the scan (three steps per entry): a start waits for it, and a later scan can do the rest.
+        // Bound the scan, at three steps per entry, since a backend's start waits. A later scan does the
+        // rest.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -247,7 +247,7 @@ impl LiveState {
             if changes.needs_capture() {
                 return Ok(false);
             }
-            // Only a scan during which nothing has moved shows the directory as it was at one instant.
+            // Only a scan that saw no change at all shows the directory as it was at one instant.
             if !is_complete || self.tracker.moves() != moves {
                 continue;
             }
@@ -269,7 +269,8 @@ impl LiveState {
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // An inexact scan always inspects the writers: no client waits for it, and it saves later rereads.
+        // With `Inexact` accuracy, always inspect the writing processes: no client is waiting for the result,
+        // and it spares later rereads.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -299,7 +300,8 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory moves: a stamp proves a path unchanged only if read after the path.
+            // Rescan until no directory is renamed during the scan. A file's timestamps prove its path
+            // unchanged only if they were read after the path.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;
@@ -319,7 +321,7 @@ impl LiveState {
         Ok(())
     }
 
-    /// Captures and packs the changes. A failure after the capture discards the half-updated base.
+    /// Captures and packs the changes. A failure after the capture discards the half-updated `base` save.
     fn write(
         &mut self,
         key: &KeyStore,

@@ -30,7 +30,6 @@ const VERSION_MAX: u32 = 2;
 const HEADER_BYTES: usize = 48;
 const CHECKED_FROM: usize = 40;
 
-/// The parameters of a save that is about to be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewSave {
     /// Must be unique: not even a failed attempt may have used this id.
@@ -43,7 +42,8 @@ pub struct NewSave {
     pub logged_head: Option<Save>,
     /// Whether the save may refer to its parent's blocks. If false, every block is uploaded.
     pub reuses: bool,
-    /// The format to write, or the parent's if higher. Imports and empty saves use 1; copies, their source's.
+    /// The format to write, unless the parent's is higher. Imports and empty saves use format 1, and copies
+    /// use the format of their source.
     pub format: SaveFormat,
     /// The time of the capture, in milliseconds since 1970.
     pub now_ms: u64,
@@ -54,7 +54,7 @@ pub struct NewSave {
 pub(crate) enum NewListing {
     /// Format 1. The object index `objects.len()` refers to the chunks at the end of the manifest itself.
     Whole { objects: Vec<Object>, tree: Bytes },
-    /// Format 2. `slots[tail_slot]` is `None`, and stands for the manifest itself.
+    /// Format 2. The slot at `tail_slot` is `None`, which stands for the manifest object itself.
     Paged { slots: Vec<Option<Object>>, tail_slot: u32, index: Vec<Chunk> },
 }
 
@@ -99,7 +99,6 @@ pub(crate) struct Manifest {
     pub earlier: Vec<Save>,
     /// The objects that the save's chunks refer to by index, including the manifest.
     pub slots: Vec<Option<Object>>,
-    /// The manifest's own object.
     pub own: Object,
     pub listing: Listing,
 }

@@ -31,8 +31,8 @@ impl Default for Hedges {
 }
 
 impl Hedges {
-    /// Returns the first attempt's result, or an earlier result of a hedge that `is_good`. Each attempt
-    /// uploads `bytes`. `quiet_since` returns the time of the last progress of any attempt.
+    /// Returns the first attempt's result, unless a duplicate request finishes sooner with one that
+    /// `is_good`. Each attempt uploads `bytes`. `quiet_since` returns when any attempt last made progress.
     pub async fn send<T, F: Future<Output = T>>(
         &self,
         bytes: u64,

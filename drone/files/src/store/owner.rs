@@ -13,7 +13,8 @@ use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
-/// The name prefix of the object that records a backup's retention. Version 0.5 prints it as a hint.
+/// The name prefix of the object that records a backup's retention. Release 0.5 refuses to write to such a
+/// backup and prints this name, so the name tells the operator to upgrade.
 const RETENTION_PREFIX: &str = "00000000000000000000-upgrade-holdfast-to-continue-this-backup-";
 
 /// The owner of a store: the cluster that has claimed the largest epoch.
@@ -43,7 +44,6 @@ fn claim_name(cluster_id: &str, epoch: u64) -> String {
     format!("{epoch:020}-{}", utf8_percent_encode(cluster_id, ESCAPED))
 }
 
-/// Returns the object name and the content of a claim.
 pub fn claim_object(cluster_id: &str, epoch: u64) -> (String, Bytes) {
     (
         claim_name(cluster_id, epoch),
@@ -76,7 +76,8 @@ impl Store {
         Ok(owner)
     }
 
-    /// Claims the store and returns its owner, maybe another cluster. Only this creates a `file://` store.
+    /// Claims the store, and returns the resulting owner, which may be another cluster. This is the only call
+    /// that creates a missing `file://` store.
     pub async fn claim(&self, cluster_id: &str, epoch: u64) -> Result<Owner> {
         self.create().await?;
         let (name, text) = claim_object(cluster_id, epoch);
@@ -101,8 +102,8 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// Records a backup's retention. The name includes the source's `epoch`, because version 0.5 copies the
-    /// object during a restore, and accepts the target afterwards.
+    /// Records a backup's retention in an object whose name makes release 0.5 refuse to write here. The name
+    /// includes the source's `epoch`, since 0.5 accepts a name that it has copied during a restore.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

@@ -124,7 +124,8 @@ pub(crate) struct CheckoutReader<'a> {
 }
 
 impl CheckoutReader<'_> {
-    /// Creates an entry of `new` in `dir` as a hard link to an equal file with the same path.
+    /// Creates `entry` of the tree `new` in `dir`, as a hard link to the earlier checkout's file at the same
+    /// path. Returns `None` if that file differs.
     pub fn link(&mut self, new: &Tree, entry: u32, dir: BorrowedFd<'_>) -> Option<()> {
         let EarlierCheckout { tree, files, .. } = self.earlier;
         let old = *files.get(&hash(&new.path(entry)))?;

@@ -24,7 +24,8 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 const SCRATCH_DIRS: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
-/// The tmpfs size per allowed file. Each file takes about 1 KiB of kernel memory beyond that size.
+/// The tmpfs allows one file per this many bytes of its size. Each file also takes about 1 KiB of kernel
+/// memory, which the size does not count.
 const BYTES_PER_FILE: u64 = 4096;
 /// The limit on a sandbox's terminals, since all sandboxes share `kernel.pty.max`.
 const TERMINALS_MAX: u32 = 128;
@@ -44,7 +45,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     let Plan { arm, account, .. } = plan;
     let of_machine = MountTable::open()?;
     unshare_mounts().context("a mount namespace")?;
-    // Stop propagation, since a mount that arrived later would be writable.
+    // Stop mount propagation from the host, since a mount that arrived later would be writable.
     mount(None, c"/", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
     umask(Mode::S_IWGRP | Mode::S_IWOTH);
 
@@ -153,7 +154,7 @@ fn mount_kernel_interfaces() -> io::Result<()> {
     // Cover `/dev/ptmx`, which in a container may be a bind mount of the host's.
     MountTree::of("/dev/pts/ptmx")?.cover("/dev/ptmx")?;
     if_there(mount_new("mqueue", "/dev/mqueue", MS_NODEV | MS_NOEXEC, ""))?;
-    // Keep the cgroup mounts, since runtimes size their heaps and thread pools by them.
+    // Keep the cgroup mounts, since language runtimes read their limits to size heaps and thread pools.
     let cgroups = if_there(MountTree::of(CGROUPS))?;
     mount_new("sysfs", "/sys", MS_RDONLY | MS_NODEV | MS_NOEXEC, "")?;
     cgroups.map_or(Ok(()), |tree| tree.cover(CGROUPS))

@@ -32,7 +32,6 @@ pub(super) enum PullPolicy {
 pub(super) struct Limits {
     pub(super) cpu_period_us: Option<i64>,
     pub(super) cpu_quota_us: Option<i64>,
-    /// Total CPU time, in seconds.
     pub(super) cpu_time_s: Option<i64>,
     pub(super) memory_bytes: Option<i64>,
     pub(super) disk_bytes: Option<i64>,

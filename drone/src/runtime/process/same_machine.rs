@@ -18,7 +18,8 @@ pub(crate) struct SameMachine {
 }
 
 impl SameMachine {
-    /// Probes whether this drone can provide the fixed path and host name, and warns if it cannot.
+    /// Probes whether this drone can give backends the same files path and host name as every other drone
+    /// does, and warns if it cannot.
     pub fn probe(has_namespaces: bool) -> Self {
         if !has_namespaces {
             warn!(

@@ -31,7 +31,6 @@ use std::time::{Duration, Instant};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::{LevelFilter, ParseError};
 
-/// Capacity of the buffer of unwritten lines.
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Longest line of the log, in bytes. An error in a line may quote input of any length.
 const LINE_BYTES_MAX: usize = 16 * 1024;
@@ -278,7 +277,7 @@ pub fn lines(text: &str) {
     let _ = Stderr.write(format!("{}\n", format::plain_line(text)).as_bytes());
 }
 
-/// Allows the writer thread to start. A process that forks without `exec` must not do so after this.
+/// Allows the writer thread to start. After this call, the process must not fork without `exec`.
 pub fn allow_thread() {
     let mut buffer = buffer();
     buffer.may_start_thread = true;

@@ -8,7 +8,6 @@ use std::os::fd::{AsRawFd, FromRawFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-/// The name of the listener in systemd's file descriptor store.
 const LISTENER: &str = "holdfast-listener";
 
 /// Notifies systemd that the service is ready, and sets the line that `systemctl status` shows. May be called

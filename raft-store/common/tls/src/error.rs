@@ -23,7 +23,6 @@ impl TlsError {
         Self::File { path: path.into(), problem }
     }
 
-    /// Creates the error for a certificate and key that rustls rejects as a pair.
     pub(crate) fn with_key(path: impl Into<PathBuf>, error: &Error) -> Self {
         Self::Unusable { path: path.into(), problem: key_problem(error) }
     }
@@ -33,7 +32,6 @@ impl TlsError {
     }
 }
 
-/// Explains why rustls rejects a certificate and key as a pair.
 pub(crate) fn key_problem(error: &Error) -> String {
     match error {
         Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {

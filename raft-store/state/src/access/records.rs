@@ -28,11 +28,12 @@ pub struct KeyRevocation {
     pub index: u64,
     /// When the revocation is swept. This is its time in the index `key_revocation_ends`.
     pub forget_at_ms: u64,
-    /// Read only by version 0.7, which closes connections whose token predates this index. At most `index`.
+    /// Release 0.7 closes connections whose token predates this log index. Unused otherwise; at most `index`.
     pub closes_below: u64,
     /// The [`issuer_id`] whose quota the revocation counts against. `None` if an administrator made it.
     pub issuer: Option<String>,
-    /// The log index of the key's last deletion, or 0. Set only in the row that has no user and no issuer.
+    /// The log index of the key's last deletion, or 0. Set only in the revocation that covers the whole key,
+    /// which names no user and no issuer.
     pub deleted_at_index: u64,
 }
 

@@ -11,7 +11,6 @@ pub struct Spawn {
     pub id_supplied: bool,
     pub cluster: String,
     pub pool: String,
-    /// The labels that the drone must have.
     pub labels: Labels,
     /// At most [`crate::starts::CANDIDATES_MAX`] drone ids. The best-ranked eligible drone is chosen, and a
     /// tie goes to the drone with the fewest backends.
@@ -26,7 +25,7 @@ pub struct Spawn {
     /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
-    /// See [`crate::backends::Workload::Program`]; at most [`crate::backends::PROGRAM_BYTES_MAX`].
+    /// The image, or the first word of the command; at most [`crate::backends::PROGRAM_BYTES_MAX`].
     pub program: String,
     /// The backend's declared memory limit, or 0 if it has none.
     pub memory_bytes: u64,

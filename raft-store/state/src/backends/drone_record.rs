@@ -34,14 +34,15 @@ pub struct DroneRecord {
     pub drain_deadline_ms: Option<u64>,
     /// This incarnation is shutting down and takes no new backends. The next incarnation clears the flag.
     pub stopping: bool,
-    /// The drone's time in the index `drones_heard`: that of its registration, of a heartbeat within
-    /// [`crate::backends::HEARD_REINDEX_MS`] of its last one, or of a sweep that found the drone silent.
+    /// The time under which the index `drones_heard` lists this drone. It was set by the registration, by a
+    /// heartbeat at most [`crate::backends::HEARD_REINDEX_MS`] before the latest, or by a sweep that found
+    /// the drone silent.
     pub heard_indexed_at_ms: Option<u64>,
     /// The drone's latest session supports keys with their own ttl.
     pub own_leases: bool,
     /// The digest of the drone's live backends. Set once a drone with `own_leases` has listed its backends.
     pub backends_digest: Option<BackendsDigest>,
-    /// Read this through [`Self::scheduling`]. `None` below format level 3.
+    /// The state by which placement ranks the drone; `None` below format level 3. Use [`Self::scheduling`].
     pub scheduling: Option<SchedulingState>,
 }
 
@@ -137,7 +138,7 @@ impl DroneRecord {
         self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
     }
 
-    /// Returns true if a remote drone offers its backends at a loopback address, for local proxies only.
+    /// Returns true if a remote drone's backends have a loopback address, which only its own machine reaches.
     pub fn offers_only_loopback(&self) -> bool {
         let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
         self.scheduling().condition.ip.is_some_and(is_loopback)

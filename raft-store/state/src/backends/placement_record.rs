@@ -11,7 +11,7 @@ use std::fmt;
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Workload {
     Template(String),
-    /// An image, or the first word of a command.
+    /// A container's image, or the first word of a process's command.
     Program(String),
 }
 
@@ -43,9 +43,10 @@ pub struct StartRecord {
     pub previous: Option<String>,
     /// The drones of the key's consecutive failed backends, latest last.
     pub failed_on: Vec<i32>,
-    /// The drone where the previous backend was terminated on request before it was ready, and may have hung.
+    /// The drone where the previous backend was told to end before it was ready, perhaps because it hung.
     pub cut_short_on: Option<i32>,
-    /// The drones in `failed_on` where this version never became ready. They are demoted if this start works.
+    /// The drones in `failed_on` where this template version never became ready. If this start succeeds, they
+    /// were at fault, and are demoted in placement.
     pub suspects: Vec<i32>,
     /// How many consecutive backends before this one never became ready, except those that were told to end.
     pub never_ready: u32,
@@ -58,13 +59,12 @@ pub struct StartRecord {
     pub cause: StartCause,
 }
 
-/// The state by which placement ranks a drone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SchedulingState {
     pub condition: DroneCondition,
     /// The sum of the memory limits of the drone's live backends.
     pub declared_bytes: u64,
-    /// Oldest first; at most [`DEMOTIONS_MAX`].
+    /// The workloads that fail on this drone, oldest first; at most [`DEMOTIONS_MAX`].
     pub demotions: Vec<Demotion>,
 }
 

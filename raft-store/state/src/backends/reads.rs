@@ -24,7 +24,8 @@ pub impl<R: ReadState> View<R> {
             RenewedKey::OfRound { row, own_ttl_ms } => {
                 let renewer = Renewer::of_row(row).ok_or_else(|| damaged("a key of rounds"))?;
                 let members = self.members(renewer, *own_ttl_ms)?.into_iter();
-                // Skip keys that were renewed individually at or after this round, which is reported too.
+                // Skip keys that were renewed individually at or after this renewal of their whole group.
+                // Those renewals are reported separately.
                 let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
                 renewed
                     .filter_map(|PagedLease { id, token, .. }| match renewer {
@@ -156,7 +157,7 @@ pub impl<R: ReadState> View<R> {
         self.0.get(Table::Meta, row_keys::BACKFILL)?.map(text).transpose()
     }
 
-    /// Like [`Self::backends`], but reads only one namespace. `None` until all backends are indexed.
+    /// Like [`Self::backends`], for one namespace. Returns `None` while the namespace index is being built.
     fn backends_of(
         &self,
         namespace: &str,

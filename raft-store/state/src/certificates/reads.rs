@@ -50,8 +50,8 @@ pub impl<R: ReadState> View<R> {
             || !acme.names.contains(&covering_wildcard(name)) && self.host(name)?.is_some())
     }
 
-    /// Returns up to `limit` names whose order lease `controller` should request at cluster time `now_ms`.
-    /// Namespaces are served round-robin, and within each, failed names come last.
+    /// Returns up to `limit` names for which `controller` should try to order a certificate at cluster time
+    /// `now_ms`. Namespaces are served round-robin, and within each, failed names come last.
     fn due_tls_names(&self, now_ms: u64, controller: u64, limit: usize) -> Result<Vec<String>, StateError> {
         let now_ms = self.tls_time_ms(now_ms)?;
         let mut due = Vec::new();

@@ -22,7 +22,7 @@ pub(crate) fn note_checksum_split(
     let mut split = match &cx.checksums.split {
         None => ChecksumSplit { index, values: Vec::new() },
         Some(known) if known.index == index => known.clone(),
-        // Keep the split that is already recorded: resolving it also decides who is right at other indexes.
+        // Keep the recorded checksum mismatch, since resolving it also settles those at other indexes.
         Some(_) => return Ok(Outcome::Updated(false)),
     };
     for (member, value) in values {

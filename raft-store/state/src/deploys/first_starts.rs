@@ -50,7 +50,8 @@ pub(crate) fn judge_first_start(
     if !is_current || !has_undo || cx.view().lacked_files(backend, &drone)? {
         return Ok(());
     }
-    // Count the failure even on a faulty drone: falling back to the old version then shows the real cause.
+    // Count the failure against the new version even on a faulty drone. If the drone is the cause, the old
+    // version then fails too, and the new one is tried again.
     let strikes = strikes_for(cx, backend, &drone).max(1);
     let add = |versions: &mut KeyVersions| {
         versions.setback.take_if(|setback| setback.version != from.version || setback.strikes == 0);
@@ -85,7 +86,7 @@ fn doubt_setback(versions: &mut KeyVersions) {
     }
 }
 
-/// Lets a key that is pinned to another template version try the current one, be that later or earlier.
+/// Lets a key that is pinned to an earlier or later template version try the current one.
 pub(crate) fn unpin_key(cx: &mut Context, name: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
     let Some(current) = cx.view().template_in(&key.namespace, name)? else {
         return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));

@@ -37,7 +37,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
             continue;
         };
         let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
-        // Cancel an idle termination first, because the drone is free to ignore it.
+        // Before the kill order, cancel any termination for idleness, which the drone is free to ignore.
         if is_leaving && cancel_idle_end(cx, &mut backend)? {
             put_backend(cx, id, &mut backend);
         }
@@ -53,7 +53,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         drone.session.is_listed = true;
         if drone.own_leases && drone.backends_digest.is_none() && drone.backend_count <= DIGESTED_BACKENDS_MAX
         {
-            // This scan runs once per drone process. Controllers throttle backend lists, which paces it.
+            // This full scan runs once per drone process, and controllers throttle drones' backend lists.
             let backends = cx.view().drone_backends(drone_id, None, usize::MAX)?;
             drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
         }
@@ -124,7 +124,8 @@ fn redirect_spawn(
     if !drone.can_fetch_code(cx.view().code_store(launch)?.as_deref()) {
         return Ok(false);
     }
-    // Use the deadline of `due_actions`, so that no connect finds a backend whose spawn is never sent.
+    // `due_actions` sends no spawn past this deadline, so give up too, or a connect would find a backend that
+    // never starts.
     let is_late = cx.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
     if backend.termination_asked.is_some() || is_late || !cx.view().awaits_start(id, backend)? {
         return Ok(false);

@@ -36,8 +36,9 @@ fn being_replaced() -> Result<Outcome, StateError> {
     Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
 }
 
-/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`], dated `now_ms` since the files are
-/// unchanged. Evicts the oldest such save if there are too many, not counting those in `spared`.
+/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. It is dated
+/// `now_ms`, since the files have not changed since. If there are too many unnamed checkpoints, evicts the
+/// oldest. Those in `spared` are neither counted nor evicted.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
     let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
@@ -155,7 +156,7 @@ pub(super) fn apply_checkpoint(
             {
                 return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.clone())));
             }
-            // A starting backend would reclaim the files for its own template when it opens them.
+            // Refuse while a backend starts, since it would claim the files for its own template again.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }
@@ -174,7 +175,7 @@ pub(super) fn apply_checkpoint(
     Ok(Outcome::Files(Verdict::Done, Box::new(record)))
 }
 
-/// Schedules a drone to garbage-collect saves that lost their names, except in the built-in store.
+/// Schedules a drone to garbage-collect saves that are no longer checkpoints, except in the built-in store.
 pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     if !is_built_in(cx, &record.store)
         && let Some(anchor) = record.head_id()
@@ -184,7 +185,7 @@ pub(super) fn schedule_collection(cx: &Context, record: &mut FilesRecord) {
     }
 }
 
-/// Notifies the built-in store's replicas to fetch newly named saves, and to collect forgotten ones.
+/// Tells the built-in store's replicas to fetch new checkpoints, and to garbage-collect removed ones.
 pub(super) fn announce_checkpoints(cx: &mut Context, key: &KeyConfig, url: &str) -> Result<(), StateError> {
     if is_built_in(cx, url)
         && let Some(required) = cx.view().required_save(key)?

@@ -20,7 +20,8 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
     }
 
-    /// Returns up to `limit` files records in `start..end`, by [`holdfast_tables::row_keys::pair`].
+    /// Returns up to `limit` files records in `start..end`. The bounds are
+    /// [`holdfast_tables::row_keys::pair`]s.
     fn files_from(
         &self,
         start: &[u8],
@@ -31,7 +32,8 @@ pub impl<R: ReadState> View<R> {
         rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
     }
 
-    /// Returns up to `limit` unsaved or damaged keys with their drones' data ids. `data_id` selects a drone.
+    /// Returns up to `limit` keys with unsaved or damaged files, each with the data id of the drone that has
+    /// them. If `data_id` is given, returns only that drone's keys.
     fn unsaved_files(
         &self,
         data_id: Option<&str>,
@@ -70,7 +72,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))
     }
 
-    /// Returns the drone that is `home`, if it still has the same data directory.
+    /// Returns the key's home drone, which last wrote its files, if it still has the same data directory.
     fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
         let drone = self.drone_by_name(&home.cluster, &home.drone)?;
         Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
@@ -85,7 +87,7 @@ pub impl<R: ReadState> View<R> {
                 && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
         };
         let is_present = |drone: &DroneRecord| {
-            // Ignore heartbeats of a drone without the store: it can neither start the key nor save it.
+            // Ignore heartbeats of a drone without the key's store: it can neither start nor save the key.
             let at_ms =
                 if can_save(self, drone, record)? { drone.heard_at_ms() } else { drone.registered_at_ms };
             Ok::<_, StateError>(now_ms.saturating_sub(at_ms) < ttl_ms)

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 impl OneVersion for JoinTokenRecord {}
 impl OneVersion for MachineRecord {}
 
-/// `join_tokens/{SHA-256 of the secret, hexadecimal}`. Creating a token deletes the expired ones.
+/// `join_tokens/{SHA-256 of the secret, hexadecimal}`: a join token. Creating one deletes all expired ones.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinTokenRecord {
     /// The token's unique name.

@@ -50,7 +50,7 @@ pub(crate) fn acquire_for_backend(
         }
     }
     if backend_id_used(cx, &spawn.backend_id)? {
-        // Refuse a colliding generated id too. The proposer retries with another.
+        // Refuse even a generated id that collides by chance. The proposer then retries with another.
         return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
     }
     if let Some(refusal) = check_subdomain(cx, &key.namespace, spawn, acquire.is_confined)? {
@@ -119,7 +119,7 @@ pub(crate) fn acquire_for_backend(
 }
 
 /// Returns true if this start inherits the failure count of `failed`. A new template version resets the
-/// count, unless the key alternates between a failing version and its old one, and so would never back off.
+/// count, except for a key that alternates between two versions, which would otherwise never back off.
 fn continues_failures(
     cx: &Context,
     failed: &BackendRecord,

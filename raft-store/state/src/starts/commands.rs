@@ -18,7 +18,7 @@ pub struct Acquire {
     pub spawn: Option<Spawn>,
     /// The ttl for a new backend's key, capped at the cluster's maximum. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
-    /// The caller is confined to the key's namespace, so no other namespace may share the subdomain.
+    /// The caller's token is confined to the key's namespace, so no other namespace may share the subdomain.
     pub is_confined: bool,
 }
 
@@ -32,7 +32,8 @@ pub struct Start {
     pub secret_token: String,
     pub candidates: Vec<i32>,
     pub memory_bytes: u64,
-    /// The version on trial that `candidates` were chosen for. Falls back to the current version.
+    /// The template version on trial that `candidates` were chosen for. If the key may no longer try it, the
+    /// current version starts instead.
     pub trial_version: Option<u64>,
 }
 

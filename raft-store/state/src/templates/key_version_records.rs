@@ -11,7 +11,7 @@ impl OneVersion for KeyVersions {}
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyVersions {
     pub template: String,
-    /// Oldest first; at most [`VERSION_PERIODS_MAX`].
+    /// Which template version wrote which saves, oldest first; at most [`VERSION_PERIODS_MAX`].
     pub periods: Vec<VersionPeriod>,
     /// Why the key has not moved to another version.
     pub setback: Option<Setback>,
@@ -35,11 +35,12 @@ pub struct LastSave {
 pub struct VersionPeriod {
     /// The generation of the period's first save.
     pub from: Generation,
-    /// The `as_of_ms` of the last save before the period. Restored saves keep only their time, not their id.
+    /// The `as_of_ms` of the last save before the period. A restored save keeps its time but gets a new id,
+    /// so only the time tells which period it is from.
     pub after_ms: u64,
-    /// `None` if a save was restored whose version is not known.
+    /// The template version, or `None` if a save was restored whose version is not known.
     pub version: Option<u64>,
-    /// Whether anyone may rely on the version's writes.
+    /// Whether a backend of this version may have served requests, so that clients may rely on its writes.
     pub has_served: bool,
 }
 
@@ -47,10 +48,11 @@ pub struct VersionPeriod {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Setback {
     pub version: u64,
-    /// The first backend that failed with the version. `None` if none was started, for lack of a final save.
+    /// The first backend that failed with the version. `None` if the version was never started, because the
+    /// files had no final save to go back to.
     pub backend_id: Option<String>,
     pub cause: String,
-    /// The weighted count of the failures so far. One on a suspect drone counts less.
+    /// The weighted count of the failures so far. A failure on a drone that may be faulty counts less.
     pub strikes: u32,
     /// The key's previous version worked after the failures, so they were not a machine's fault.
     pub is_confirmed: bool,
@@ -62,7 +64,7 @@ impl KeyVersions {
         self.periods.iter().rfind(|period| period.has_served || period.version.is_none())?.version
     }
 
-    /// Returns true if a version has changed the files without serving, and that was not undone.
+    /// Returns true if the files still have changes from a template version that never served requests.
     pub fn has_unproven_changes(&self) -> bool {
         self.periods.last().is_some_and(|period| !period.has_served)
     }
@@ -73,7 +75,8 @@ impl KeyVersions {
             && self.periods.iter().all(|period| period.version.is_some() && !period.has_served)
     }
 
-    /// Returns true if another template version has served since the save `last`. If not, `last` is obsolete.
+    /// Returns true if a template version other than `last.version` has served requests since that save. Only
+    /// then is `last` worth keeping, to go back to.
     pub(crate) fn has_moved_on(&self, last: &LastSave) -> bool {
         let mut later = self.periods.iter().filter(|period| period.from > last.save.id.generation);
         later.any(|period| period.has_served && period.version != Some(last.version))

@@ -79,13 +79,14 @@ pub impl<R: ReadState> View<R> {
         else {
             return Ok(None);
         };
-        // A key that was already failing tries the version too, which may be the fix. Its failures cannot end
-        // the trial, so it alternates with the current version. So does a failing key that no operator chose.
+        // A key that was already failing tries the version on trial too, since that may fix it. Its failures
+        // cannot end the trial, so the key alternates between that version and the current one. A failing key
+        // also alternates if the operator chose no key for the trial.
         let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
-        // A key that has served with the version on trial cannot go back, so it does not alternate.
+        // A key that has served requests with the version on trial cannot go back to the current version.
         let versions: Option<KeyVersions> =
             self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))?;
         let has_served = versions.is_some_and(|versions| versions.served() == Some(trial.version));

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// The `HOLDFAST_` variables that children inherit. All other settings are given to them as flags.
 const KEPT_VARIABLES: [&str; 2] = ["HOLDFAST_LOG", "HOLDFAST_LOG_FORMAT"];
-/// How long to wait for processes to exit after SIGKILL. They run no more code in that time.
+/// How long to wait for processes to exit after SIGKILL. Any that remain can no longer run code.
 const EXIT_WAIT_MAX: Duration = Duration::from_secs(1);
 const EXIT_POLL: Duration = Duration::from_millis(5);
 
@@ -202,7 +202,8 @@ pub(crate) struct StopTimeouts {
     pub(crate) second: Duration,
 }
 
-/// Sends SIGTERM to all children, again after `timeouts.first` or `hurry`, and finally SIGKILL.
+/// Sends SIGTERM to all children. Sends it again after `timeouts.first`, or sooner if `hurry` completes, and
+/// finally sends SIGKILL.
 pub(crate) async fn stop(children: &mut [Running], timeouts: StopTimeouts, hurry: impl Future) {
     let ask = |children: &[Running]| children.iter().for_each(|running| running.signal(Signal::SIGTERM));
     ask(children);

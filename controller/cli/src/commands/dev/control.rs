@@ -97,7 +97,6 @@ impl ControlConnection {
         serde_json::from_str(&line).ok()
     }
 
-    /// Reads a reply from dev. Fails if the reply is an error, or if dev has stopped.
     pub(super) async fn reply<T: DeserializeOwned>(&mut self) -> Result<T, CliError> {
         let reply: Option<Result<T, String>> = self.receive().await;
         reply.unwrap_or_else(|| Err("`holdfast dev` has stopped".to_owned())).map_err(CliError::Failed)

@@ -85,7 +85,6 @@ pub(super) async fn check_claims(
     )))
 }
 
-/// Acquires the lock of the backup at `url`, and waits up to `wait_ms` while other commands hold it.
 async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<Lease, CliError> {
     let mut lock = AcquireLock {
         name: format!("files-backup:{url}"),

@@ -100,7 +100,8 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
     let cluster_id = client.get_cluster().await?.cluster_id;
     let erase = async {
         let mut backup = Backup::open(&target).await?;
-        // Check the owner, since the lock excludes no other cluster. A store without generations may be live.
+        // Check the target's owner, since the backup lock does not exclude other clusters. Also refuse a
+        // store without backup generations, which may be a live store.
         let is_own =
             matches!(target.owner().await?, Owner::Cluster { id, .. } if Some(&id) == cluster_id.as_ref());
         if !is_own || backup.generations().is_empty() {

@@ -46,7 +46,8 @@ impl Totals {
     }
 }
 
-/// Lists keys with files. Sorting by size reads every page and prints totals; controllers sort by name.
+/// Lists keys with files. Controllers sort only by name, so sorting by size has to read every page, and then
+/// also prints the totals.
 pub(super) async fn run(
     client: &Client,
     mut filter: KeyFilter,

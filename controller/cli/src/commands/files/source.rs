@@ -55,7 +55,6 @@ pub(super) fn counted(keys: &[SourceKey]) -> String {
     if templates == 0 { others } else { format!("{others} and the code of {}", count(templates, "template")) }
 }
 
-/// A store that this cluster owns.
 pub(super) struct SourceStore<'a> {
     client: &'a Client,
     pub(super) store: Store,
@@ -74,7 +73,7 @@ impl<'a> SourceStore<'a> {
         Ok(source)
     }
 
-    /// Like [`Self::open`], but trusts the cluster's record instead of checking the store's claims.
+    /// Like [`Self::open`], but takes the store's owner from the cluster's record, not from the store.
     pub(super) async fn on_record(
         client: &'a Client,
         access: Access<'_>,
@@ -119,7 +118,8 @@ impl<'a> SourceStore<'a> {
         if !key.has_record {
             return Ok(files.largest().await?);
         }
-        // Consider only earlier epochs: a save of this epoch that the record lacks was never committed.
+        // Look only at saves from before this cluster's epoch. A later one that the cluster's record lacks
+        // was never committed.
         let inherited = files.save_ids().await?.into_iter().find(|id| id.generation.epoch < self.epoch);
         match inherited.filter(|id| Some(*id) > known) {
             Some(id) => Ok(Some(files.read_save(id).await?)),
@@ -138,7 +138,7 @@ impl<'a> SourceStore<'a> {
         self.with_latest(key, save, |save| files.complete(save.id, None, verified(&self.store))).await
     }
 
-    /// Calls `copy` with `save`, and retries with the key's current head if that save is gone.
+    /// Calls `copy` with `save`, and retries with the key's latest save if that one is gone.
     pub(super) async fn with_latest<T, F: Future<Output = Result<T, FilesError>>>(
         &self,
         key: &SourceKey,
@@ -168,7 +168,8 @@ impl<'a> SourceStore<'a> {
     }
 }
 
-/// Merges the records of the store at `url` with its `heads`, omitting keys recorded in another store.
+/// Merges the cluster's `records` for the store at `url` with `heads`, the last saves found in that store.
+/// Omits keys whose record names another store.
 fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKey> {
     let mut found = BTreeMap::new();
     let mut elsewhere = BTreeSet::new();
@@ -199,7 +200,8 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     .collect()
 }
 
-/// Chooses the source: the `named` store, else the only non-target with keys, else the only one in use.
+/// Chooses the store to copy from: `named` if given, or else the only store besides `target` that has keys.
+/// If none has keys, chooses the only one that drones use.
 pub(super) fn choose<'a>(
     stores: &'a [FilesStoreInfo],
     named: Option<&str>,

@@ -19,7 +19,7 @@ impl LogEnd {
         Self { cluster_id: header.cluster_id.clone(), term: header.term, index: header.index, is_exported }
     }
 
-    /// Returns true if this is an export and `other` has a later term. Terms compare only within a cluster.
+    /// Returns true if this log may have uncommitted entries, and `other` has a later term in its cluster.
     fn is_overruled_by(&self, other: &Self) -> bool {
         self.is_exported && other.cluster_id == self.cluster_id && other.term > self.term
     }
@@ -30,13 +30,14 @@ impl LogEnd {
         (later.map(|other| other.index).fold(self.index, u64::min), self.term)
     }
 
-    /// Returns true if this log may have entries that a restore of its cluster at `fork_index` lacks. The
-    /// restored state's term is not recorded, but is below the new cluster's.
+    /// Returns true if this log may have entries that are missing from a restore made at `fork_index`. The
+    /// term of that restore's last entry is not recorded, but is known to be below `new_clusters_term`.
     pub(super) fn may_exceed(&self, fork_index: u64, new_clusters_term: u64) -> bool {
         self.index > fork_index || self.term >= new_clusters_term
     }
 
-    /// Returns a note on the entries that a restore from `chosen` omits, if this log is longer but overruled.
+    /// Returns a note on the entries that a restore from `chosen` omits, if this log is longer than `chosen`
+    /// but from an earlier term.
     pub(super) fn omitted_entries_note(&self, chosen: &Self) -> Option<String> {
         (self.is_overruled_by(chosen) && self.index >= chosen.index).then(|| {
             format!(

@@ -35,7 +35,7 @@ pub(crate) fn reraise_signal(signal: i32) -> ExitCode {
         libc::signal(signal, libc::SIG_DFL);
         libc::raise(signal);
     }
-    // Reached as PID 1 of a namespace, which cannot kill itself with a signal.
+    // Reached only if this process is PID 1 of a namespace, which cannot kill itself with a signal.
     ExitCode::from(code_of(signal))
 }
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 /// Moves a `Damaged` error into the inner result. Other errors stay in the outer result.
 pub(super) fn finding<T>(result: Result<T>) -> Result<Result<T, String>> {
     match result {
-        // Strip the advice, which applies only to the cluster's own store.
+        // Strip the repair advice from the message, since it applies only to the cluster's own store.
         Err(FilesError::Damaged(why)) => Ok(Err(why.trim_end_matches(DAMAGE_ADVICE).to_owned())),
         other => other.map(Ok),
     }
@@ -56,7 +56,7 @@ impl KeyStore {
     /// Verifies every byte that these saves need, and repairs bad objects from `source` where it can.
     pub(super) async fn read_saves(&self, ids: BTreeSet<SaveId>, source: Option<&Self>) -> Result<SavesRead> {
         let mut read = SavesRead::default();
-        // Read the oldest save first: it uses the most of a shared object, so that is read only once.
+        // Read the oldest save first: it uses the most of a shared object, so the object is read only once.
         for id in ids {
             if let Err(why) = finding(self.read_in_full(id, source, &mut read).await)? {
                 read.damage.insert(id, why);

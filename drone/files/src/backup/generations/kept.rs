@@ -52,7 +52,7 @@ impl KeptSave {
 pub struct KeptSaves {
     /// The saves, in the order in which they were added.
     pub saves: Vec<KeptSave>,
-    /// For a key that is not in the index: its newest save and the cause, if that save is unusable.
+    /// The id of the key's newest save and why it is unusable. Set only if the backup's index lacks the key.
     #[serde(skip)]
     pub unreadable: Option<(SaveId, String)>,
     /// The cluster's epoch when the checkpoints were recorded. A restore of the cluster raises it.
@@ -101,7 +101,7 @@ impl KeptSaves {
         for kept in &mut self.saves {
             let is_deleted = deletion.is_some_and(|deletion| kept.save.id < deletion.id);
             if is_deleted && (kept.until.is_none() || kept.is_set_aside()) {
-                // Keep the save even if its generations expire, so that the deletion can still be undone.
+                // Keep the save beyond its generations, so that the key's deletion can still be undone.
                 kept.hold = Some(SaveHold::Since(now.clock_ms));
                 kept.until.get_or_insert(now.generation);
             } else if kept.is_head() {
@@ -121,7 +121,8 @@ impl KeptSaves {
         });
     }
 
-    /// Records the checkpoints. One that vanishes across a cluster restore is kept, as it may have been lost.
+    /// Records the key's checkpoints. One that vanishes across a restore of the cluster is kept, since the
+    /// restore may have lost it.
     pub(super) fn set_checkpoints(&mut self, mut named: BTreeMap<String, Save>, epoch: u64, now: RunStamp) {
         for kept in self.saves.iter_mut().filter(|kept| kept.until.is_none()) {
             let Some(name) = &kept.name else { continue };
@@ -161,7 +162,8 @@ impl KeptSaves {
     }
 }
 
-/// Returns true if `new` descends from `old` or a later save. Ids can't tell, as a restore raises them all.
+/// Returns true if `new` descends from `old` or from a later save. Comparing ids is not enough, because every
+/// save after a restore of the cluster has a higher id.
 fn supersedes(new: &Save, earlier: &[Save], old: &Save) -> bool {
     let continues = |it: &Save| it.id.generation.epoch == old.id.generation.epoch && it.id >= old.id;
     new.id > old.id && (old.kind == SaveKind::Delete || continues(new) || earlier.iter().any(continues))

@@ -13,7 +13,7 @@ use std::time::Duration;
 const SECOND_NS: i64 = 1_000_000_000;
 /// The longest tick of the kernel's clock for file times.
 const TICK_MS_MAX: i64 = 10;
-/// ext4, XFS, Btrfs and F2FS update a file's times when a mapping dirties a page. tmpfs and ZFS do not.
+/// ext4, XFS, Btrfs and F2FS, which update a file's times when `mmap` dirties a page. tmpfs and ZFS do not.
 const TRUSTED_FILE_SYSTEMS: [u32; 4] = [0xEF53, 0x5846_5342, 0x9123_683E, F2FS];
 const F2FS: u32 = 0xF2F5_2010;
 const POLLS_PER_MS: u32 = 4;
@@ -25,12 +25,12 @@ pub(super) fn has_trusted_times(dir: &Path) -> bool {
     rustix::fs::statfs(dir).is_ok_and(|it| TRUSTED_FILE_SYSTEMS.contains(&(it.f_type as u32)))
 }
 
-/// Returns true if a change moves a stamp that has been read, even within one tick (*multigrain* timestamps,
-/// since Linux 6.13). Probes with an unnamed file beside `dir`.
+/// Returns true if a write always changes a timestamp that has been read, even within one clock tick
+/// (*multigrain* timestamps, since Linux 6.13). Probes with an unnamed file beside `dir`.
 pub(super) fn has_fine_times(dir: &Path) -> bool {
     let probe = || -> io::Result<bool> {
         let file = tempfile::tempfile_in(dir.parent().unwrap_or(dir))?;
-        // F2FS has no fine times, but can seem to: it uses the latest that any other file system has set.
+        // F2FS can seem to have fine-grained times, but only reuses the latest that any file system has set.
         if file.metadata()?.dev() != dir.metadata()?.dev()
             || rustix::fs::fstatfs(&file)?.f_type as u32 == F2FS
         {
@@ -48,7 +48,7 @@ pub(super) fn has_fine_times(dir: &Path) -> bool {
             }
             exact += usize::from(changed >= began);
         }
-        // Require only a majority, since the first write of a tick always gets a coarse time.
+        // Only most writes need a fine-grained time, since the first in each clock tick gets a coarse one.
         Ok(exact > PROBE_WRITES / 2)
     };
     probe().unwrap_or(false)
@@ -97,7 +97,8 @@ impl Stamp {
         self.changed.saturating_add(if self.changed % SECOND_NS == 0 { SECOND_NS } else { 0 })
     }
 
-    /// Returns true if the stamp is so recent that a change might not alter it. False if far in the future.
+    /// Returns true if the timestamp is so recent that another change might not alter it. Returns false if it
+    /// is far in the future.
     pub(super) fn is_fresh(&self) -> bool {
         let now = now(ClockId::RealtimeCoarse);
         self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)

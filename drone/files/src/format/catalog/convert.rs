@@ -73,7 +73,8 @@ impl Pages {
         builder.finish()
     }
 
-    /// Converts the pages to a catalog. Does not check that the names form a tree: the next save resets them.
+    /// Converts the pages to a catalog. It does not check that the entries form a tree, since the next save
+    /// rebuilds their names from the directory.
     pub fn into_catalog(self, slots: &Slots) -> Checked<Catalog> {
         let mut catalog =
             Catalog { inventory: Inventory::new(slots), format: SaveFormat::V2, ..Catalog::default() };
@@ -166,7 +167,7 @@ impl TreeBuilder {
             return Err(if is_too_large { TOO_LARGE } else { "it has no root" });
         }
         links.sort_unstable_by_key(|&(parent, node, _)| (parent, node));
-        // The tree's limits end this loop even if the links form a cycle.
+        // This loop ends even if the links form a cycle, since `add_entry` fails at the tree's size limit.
         let mut remaining = vec![ROOT];
         while let Some(dir) = remaining.pop() {
             let id = ids[tree.entries[dir as usize].node as usize];

@@ -16,7 +16,7 @@ pub struct Checkpoints {
     /// The saves that garbage collection keeps, by name. Only the latest save can be given a name, so a
     /// garbage collection that is already running keeps it too.
     pub saves: BTreeMap<String, Save>,
-    /// The template that last ran with the files. It decides if `connect` tokens may use checkpoints.
+    /// The template that last ran with the files. A `connect` token needs access to it to use checkpoints.
     pub template: Option<String>,
     pub pause: Option<Pause>,
 }
@@ -25,7 +25,7 @@ pub struct Checkpoints {
 /// a template's code, it instead holds the fencing token of the last upload or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
-    /// The fencing token under which the files may be replaced, once the key is free and they are saved.
+    /// The fencing token with which a restore may replace the files, once the backend has ended and saved.
     pub token: u64,
     /// When the pause ends unless it is renewed, in cluster time.
     pub until_ms: u64,
@@ -51,8 +51,8 @@ pub fn is_unnamed(name: &str, save: &Save) -> bool {
     name == save.id.to_string()
 }
 
-/// Returns true if a checkpoint expires by itself, so that backups omit it. The saves of a template's code
-/// are unnamed too, but do not expire.
+/// Returns true for an unnamed checkpoint, which expires by itself and is omitted from backups. The saves of
+/// a template's code are the exception: they are unnamed, but do not expire.
 pub fn is_temporary(namespace: &str, name: &str, save: &Save) -> bool {
     namespace != CODE_NAMESPACE && is_unnamed(name, save)
 }

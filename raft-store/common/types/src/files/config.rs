@@ -86,7 +86,7 @@ pub struct FilesConfig {
     pub home: Option<bool>,
 }
 
-/// Returns the `save` mode of socket messages and stored data that omit it. API requests default differently.
+/// Returns the `save` mode for socket messages and stored data that omit it. API requests get `always`.
 fn absent_save() -> SaveMode {
     SaveMode::Response
 }

@@ -34,7 +34,7 @@ impl TrialFiles {
         self.version
     }
 
-    /// Records the key's last save. Returns `None` if there are no files, or on errors, which fail no trial.
+    /// Records the key's last save. Returns `None` if it has no files, and ignores errors likewise.
     async fn poll(&mut self, client: &Client) -> Option<FilesInfo> {
         let info = client.files(&self.key.name, &self.key.namespace).await.ok()?;
         self.saves.extend(info.head.map(|head| (head.id, head)));
