@@ -21,11 +21,11 @@ const RENEWALS_MAX: usize = 65_536;
 /// A part of the state that a task can subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Topic {
-    /// A drone's pending actions or session.
+    /// This drone's pending actions or its session have changed.
     Drone(i32),
-    /// A backend's state.
+    /// The state of this backend has changed.
     Backend(String),
-    /// A key that may have become free.
+    /// This key may have become free.
     Key {
         namespace: String,
         name: String,
@@ -35,7 +35,7 @@ pub enum Topic {
     /// A key's holder has changed.
     KeyEvents,
     Addresses,
-    /// Certificates and their orders.
+    /// A certificate or an order for one has changed.
     Tls,
 }
 
@@ -96,7 +96,7 @@ impl Wakeups {
         }
     }
 
-    /// Subscribes to key renewals. They arrive only while the store's reporting of renewals is on.
+    /// Subscribes to key renewals. They arrive only while someone has asked the store to report them.
     pub fn renewals(&self) -> broadcast::Receiver<Arc<Renewal>> {
         self.renewals.subscribe()
     }

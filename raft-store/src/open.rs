@@ -305,17 +305,17 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         election_timeout_max: ms(timing.lease()),
         max_payload_entries: 1024,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
-        // A follower that needs an entry older than these gets a snapshot.
+        // Keep this many entries after a snapshot. A follower that needs an older one gets the snapshot.
         max_in_snapshot_log_to_keep: config.snapshot_every / 2,
         purge_batch_size: 256,
         install_snapshot_timeout: 600_000,
         enable_pre_vote: Some(true),
-        // A restarted leader must not resume its old term, because its cluster clock has lost its base.
+        // A restarted leader must not resume its old term: the term's base for cluster time was in memory.
         enable_leader_restore: Some(false),
         // A member never loses acknowledged entries: a new disk gets a new id (see `identity::naming`).
         allow_log_reversion: Some(false),
-        // Pulses reset the backoff when a member returns. A new member cannot announce itself while it opens
-        // its databases, so the backoff grows in small steps.
+        // A returning member's status messages reset this replication backoff. A new member sends none while
+        // it opens its databases, so the backoff grows in small steps.
         backoff: Some("5ms 10ms 15ms ...1s".into()),
         ..Config::default()
     };
@@ -323,7 +323,7 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         .map_err(|e| OpenError::Config { field: "election-timeout", problem: format!("is not usable: {e}") })
 }
 
-/// Returns the first membership of a new cluster, or `None` unless this process coordinates the init.
+/// Returns a new cluster's first membership, or `None` unless this process coordinates `cluster init`.
 fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
     let members = founders(&founding.members).zip(&founding.identities);
     let member = |((id, addr), identity): ((u64, &str), &DiskIdentity)| {

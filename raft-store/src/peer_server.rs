@@ -130,7 +130,7 @@ impl PeerServer {
                 Mode::Rpc => self.serve_rpc(frames, hello.from).await,
                 Mode::Append => self.serve_append(frames).await,
                 Mode::Snapshot => self.serve_snapshot(frames, hello.from).await,
-                // The peer sends nothing before it has read the welcome, so no buffered bytes are lost.
+                // No buffered bytes are lost here, since the peer waits for our welcome before sending.
                 Mode::Channel => match self.replica.channel_handler.get() {
                     Some(handler) => handler(frames.into_inner()).map(Ok).await,
                     None => Err(io::Error::other("no controller serves here yet")),
@@ -138,7 +138,7 @@ impl PeerServer {
             }
         };
         tokio::select! {
-            // Poll `until_cert_rejected` first, so that it records the greeting even if the peer closes at once.
+            // Check the certificate first, so that the peer's greeting is recorded even if it closes at once.
             biased;
             refusal = endpoint.until_cert_rejected(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
@@ -167,7 +167,7 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Send the waiting peer the commit index now. Skip bogus ids, which would grow the map.
+                    // Send the waiting peer the commit index now. A non-member would only grow `hurries`.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
@@ -219,7 +219,7 @@ impl PeerServer {
                 Ok(response) => Reply::Vote(response.into()),
                 Err(error) => Reply::Failed(error.to_string()),
             },
-            // Refuse here, because openraft would start an election even if this replica must not lead.
+            // Refuse a leadership transfer here: openraft would accept it even if this replica must not lead.
             Request::Transfer { .. } if !replica.may_lead() => {
                 Reply::Transferred(Err("this replica must not lead".to_owned()))
             }
@@ -269,7 +269,7 @@ impl PeerServer {
         }
     }
 
-    /// Stops this replica if a leader of its term or a later one contradicts what is committed here.
+    /// Stops this replica if a current or newer leader's append contradicts the entries committed here.
     fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let committed = self.replica.storage.log.committed();
@@ -277,7 +277,7 @@ impl PeerServer {
     }
 
     fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
-        // Ignore contradictions from a deposed leader.
+        // A deposed leader's log may contradict the committed entries, so ignore that.
         if !contradicts || vote < self.replica.raft.metrics().borrow_watched().vote {
             return Ok(());
         }
@@ -317,7 +317,7 @@ impl PeerServer {
             }
             Ok::<(), io::Error>(())
         };
-        // After the peer's last request, keep sending the pending responses. If the responses end first, the
+        // After the peer's last request, keep sending the pending responses. If the writer ends first, the
         // leader has changed, so drop the remaining requests.
         let mut reader = std::pin::pin!(reader);
         let mut writer = std::pin::pin!(writer);

@@ -50,7 +50,7 @@ impl ReadGroups {
             };
             let Some(first) = first else { return };
             if !in_flight.is_empty() {
-                // Wait only briefly for the previous confirmation, since the leader may be distant or silent.
+                // Wait only briefly for the previous batch, since the leader may be distant or silent.
                 let _ = C::timeout(GROUP_WAIT_MAX, in_flight.next()).await;
             }
             // Yield, so that pending requests join this group and the last group's readers respond first.

@@ -30,7 +30,6 @@ pub struct StoreMetrics {
     pub applied: u64,
     /// The log index of this replica's last snapshot.
     pub snapshot: u64,
-    /// The index up to which the log is purged.
     pub purged: u64,
     /// Free space on the data directory's file system, or `None` if it cannot be determined.
     pub disk_free_bytes: Option<u64>,
@@ -49,7 +48,7 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Renewals past halfway from their due time to the backend's SIGTERM. Only one replica counts each.
+    /// Renewals that came past halfway from their due time to the SIGTERM deadline. One replica counts each.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.

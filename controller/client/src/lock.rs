@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// How often a slow acquisition may renew its new lock, to get deadlines that have not passed already.
+/// Most renewals of a new lock after a slow acquisition, made to get deadlines that have not passed yet.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between retries while waiting for a key. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
@@ -35,19 +35,19 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // `BadResponse` is a gateway's error page. A 429 or 502 to 504 page is reported as another error.
+        // `BadResponse` is a gateway's error page. Statuses 429 and 502 to 504 never arrive as this variant.
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }
 }
 
-/// An acquisition that may hold a key unknown to its caller. Dropping it frees the key in the background.
+/// An acquisition that may have succeeded without its caller knowing. Dropping it frees the key in a task.
 struct Unsettled {
-    /// The client that will free the key. Once the token is known, it is pinned to the granting cluster.
+    /// The client that will free the key. Once the token is known, it uses only the granting cluster.
     client: Client,
     /// The request that undoes the acquisition by its random id, or `None` if there is nothing to undo.
     claim: Option<WithdrawClaim>,
-    /// The fencing token, once known. The key is then released by it, since withdrawing leaves a record.
+    /// The fencing token, once known. Releasing by token, unlike withdrawing, leaves no record behind.
     token: Option<u64>,
 }
 
@@ -188,7 +188,7 @@ impl Client {
     }
 
     /// Returns an acquisition's deadlines, counted from `called_ms`. Renews the lock first if the response
-    /// was late, or may repeat the result of an earlier attempt, whose deadlines began earlier.
+    /// was late or may be a replay of an earlier attempt's, since the lease then began earlier.
     async fn confirm(
         &self,
         request: &AcquireLock,

@@ -46,7 +46,6 @@ impl Default for RequestOptions {
     }
 }
 
-/// How one attempt ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptOutcome {
     Answered,
@@ -63,7 +62,6 @@ pub(crate) enum AttemptOutcome {
     Garbled,
 }
 
-/// The next step after an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// Return the answer, which may be a refusal.

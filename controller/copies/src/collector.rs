@@ -29,7 +29,7 @@ const SHORT_DELAY: Duration = Duration::from_secs(60);
 /// How long a collection may block its key's new saves while it waits for a save in progress.
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
-/// The interval between checks of often-saved keys, and so between retries, which may block a key's saves.
+/// The interval between collections of often-saved keys. Each attempt may briefly block the key's saves.
 const BUSY_TICK: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
 /// The batch size for deletions, so that a large collection is not mistaken for a hung disk.
@@ -40,7 +40,7 @@ struct Queues {
     /// Keys to collect, by log index. Each has its anchor, the save before which garbage is deleted, and the
     /// time it was queued. A key that moved to another store has no anchor.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
-    /// The index of each key in `anchors`.
+    /// The log index under which each key is queued in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
     /// The indexes in `anchors` of keys whose files were deleted, which are collected without delay.
     deletions: BTreeSet<u64>,
@@ -62,7 +62,8 @@ impl Collector {
         Self { completer, queues: Mutex::default(), busy_keys: Mutex::default() }
     }
 
-    /// Queues a key for collection up to a committed save. Only a deletion replaces an earlier queued save.
+    /// Queues a key for garbage collection up to a committed save. If the key is already queued, only a save
+    /// that deletes its files replaces the queued one.
     pub fn note_save(&self, key: &KeyConfig, required: &RequiredSave) {
         if let Some(save) = required.save {
             self.schedule_if_busy(key, save);
@@ -93,7 +94,7 @@ impl Collector {
         }
     }
 
-    /// Records that a client opened a save, if it is reading the start of the manifest, as every reader does.
+    /// Records that a client opened a save. Every reader begins at the manifest's start, so only that counts.
     pub fn note_client_read(&self, folder: &Folder, name: &str, offset: u64) {
         if offset == 0
             && let Some(ObjectName { save, part: 0 }) = ObjectName::parse(name)
@@ -138,7 +139,7 @@ impl Collector {
                     Err(error) => tracing::debug!(key.namespace, key = key.name, %error, "not collected"),
                 }
                 self.busy_keys.lock().finish(&key);
-                // Reschedule, since the key may never be saved again, unless its newest save is missing.
+                // Requeue the key unless its newest save is missing, since it may never be saved again.
                 if let Ok(RequiredSave { save: Some(head), .. }) = self.required(&key)
                     && let Ok(Some(_)) = self.completer.find_complete(&key, head.id).await
                 {
@@ -173,7 +174,7 @@ impl Collector {
         }
         loop {
             tokio::time::sleep(TICK).await;
-            // Collect nothing until this cluster owns the store: it may be all that remains of another.
+            // Collect nothing until this cluster owns the store, which may hold another cluster's only copy.
             if let Ok(Some(epoch)) = self.completer.raft.epoch() {
                 self.collect_due(epoch).await;
             }
@@ -235,7 +236,7 @@ impl Collector {
         }
     }
 
-    /// Pops the next key due for collection. Skips deletions queued after `began`, to delay their retries.
+    /// Pops the next key due for collection. Skips deleted keys queued after `began`, so that retries wait.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -265,7 +266,7 @@ impl Collector {
 
     async fn collect(&self, key: &KeyConfig, anchor: Option<Save>) -> Result<()> {
         let completer = &*self.completer;
-        // A deletion of the key's files does not wait for readers.
+        // Spare the saves that are being read, unless the key's files were deleted.
         let readable = anchor.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id);
         let collecting = completer.begin_collection(key, readable, BARRIER_TIMEOUT).await?;
         let anchor = anchor.map(|save| save.id);
@@ -277,7 +278,7 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // Wait after an upload: the key may be moving back to this store, and relying on the old objects.
+            // Wait after an upload: the key may be moving back to this store, and need the old objects.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -314,7 +315,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Check for a late upload here too, since a cancelled request does not report its write.
+        // Catch uploads to a deleted key here too, since a cancelled request does not report its write.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

@@ -37,7 +37,7 @@ pub(crate) struct Contents {
 }
 
 impl Contents {
-    /// Returns the total size of all folders. An object that forks share counts once for each key.
+    /// Returns the total size of all folders. An object that is shared by forked keys counts once for each.
     pub fn bytes(&self) -> u64 {
         self.folders.values().map(|usage| usage.bytes).sum()
     }
@@ -82,7 +82,7 @@ impl Contents {
         }
     }
 
-    /// Indexes an object by content. An existing entry stays, since a key usually outlives its forks.
+    /// Indexes an object by content. Keeps an existing entry, since a key usually outlives copies of it.
     pub fn add_to_index(&mut self, folder: &str, object: ObjectName, content: Fingerprint) {
         if let Some((folder, _)) = self.folders.get_key_value(folder) {
             self.index.entry(content).or_insert_with(|| (folder.clone(), object));

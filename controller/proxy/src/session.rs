@@ -72,7 +72,6 @@ struct Opened {
     interfaces: BTreeSet<IpAddr>,
 }
 
-/// Why a session is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OpenReason {
     NoSession,
@@ -125,7 +124,7 @@ impl Session {
         }
     }
 
-    /// Waits until another controller leads while saves are being requested, and opens a session with it.
+    /// Opens a session with the leader, once another controller leads and this proxy is asking for saves.
     async fn open_at_leader(&self, url: &str) -> Opened {
         loop {
             let requests = self.proxy.saves.request_count();
@@ -145,7 +144,8 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: OpenReason) -> Result<Opened, End> {
-        // Skip a leaderless controller: it resolves no routes, yet connecting disables stale cached ones.
+        // Skip a controller without a leader. It would resolve no routes, and the proxy uses its stale cached
+        // routes only while it is disconnected.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
@@ -158,7 +158,7 @@ impl Session {
         };
         let certificates_cursor = match occasion {
             OpenReason::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // Request all certificates anew, since the old session may still change them.
+            // Request all certificates anew, since the old session may still update the cached ones.
             OpenReason::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {

@@ -98,7 +98,7 @@ impl Socket {
 
     fn is_peer_dead(&self) -> bool {
         let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: `tcp_info` consists of integers, and the kernel writes at most `bytes` of it. If the call fails it stays zero.
+        // SAFETY: `tcp_info` holds only integers, so zeros are valid, and the kernel writes at most `bytes`.
         let info = unsafe {
             let mut info: libc::tcp_info = std::mem::zeroed();
             let socket = self.stream.as_raw_fd();

@@ -1,4 +1,4 @@
-//! Polls the address directory once for all of this controller's drones, while any is subscribed.
+//! Polls the cluster's addresses once for all of this controller's drones, while any is subscribed.
 
 use super::directory::AddressDirectory;
 use crate::wakeups::{Topic, Wakeups};
@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 /// How often to poll for new drones and joined machines. A new proxy wakes the feed at once.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The current directory, or `None` while no drone is subscribed.
+/// The addresses of all machines and proxies, or `None` while no drone is subscribed.
 type Latest = Option<AddressDirectory>;
 
 #[derive(Clone, Default)]

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) struct LeavingBackend {
     pub(super) id: String,
     key_changes: Subscription,
-    /// A drone may turn out to still have a backend that seemed lost.
+    /// Signals changes of the backend, since its drone may turn out to still run one that seemed lost.
     state_changes: Subscription,
 }
 

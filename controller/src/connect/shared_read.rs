@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, Shared};
 use holdfast_raft_store::ReadPoint;
 use std::sync::OnceLock;
 
-/// A lazy read. It starts after the whole batch has arrived, so it is linearizable for every call.
+/// A state read that a batch of connects shares. It is linearizable, since it starts after all have arrived.
 #[derive(Default)]
 pub struct SharedRead(OnceLock<Shared<BoxFuture<'static, Result<ReadPoint, Failure>>>>);
 

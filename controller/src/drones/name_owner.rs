@@ -1,8 +1,8 @@
 //! Ties a drone's name to the data directory that has its backends.
 //!
-//! `apply` protects a name only for a few seconds after a heartbeat, and a restarted drone may take it at
-//! once. A clone of the machine would then get the name while the original restarts, and the clone's empty
-//! list of backends would end all the original's.
+//! The state machine protects a name only for a few seconds after a heartbeat, and lets a restarted drone
+//! take it at once. So a clone of the machine could take the name while the original restarts. The clone
+//! would report an empty list of backends, which would end all those of the original.
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::{DroneReads, Presence};

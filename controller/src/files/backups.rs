@@ -18,7 +18,7 @@ pub fn command(target: &str, change: BackupChange, age_ms: u64) -> Command {
     Command::Backup { target: normal(target).to_owned(), wall_ms, change }
 }
 
-/// The leader's loop that records the scheduled backup target, so it becomes overdue even if no timer runs.
+/// The leader's loop that records the backup target, so that backups show as overdue even if none ever runs.
 pub async fn record_schedule(app: App) {
     while app.until_leader().await {
         if let Err(error) = schedule(&app).await {

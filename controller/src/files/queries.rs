@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Maximum keys from which a reply is sampled at random, so that unsavable keys cannot starve others.
+/// Most keys read for a reply. The reply samples them at random, so failing keys cannot starve the others.
 const CHOICE_MAX: usize = 4096;
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a small save waits for the replicas, while it holds one of the session's query slots.
@@ -40,7 +40,6 @@ pub struct QueryingDrone {
     pub drone_id: i32,
     pub data_id: String,
     pub store: String,
-    /// Whether the drone's session has administrator rights.
     pub is_admin: bool,
     /// Whether the drone has a job in progress that [calls for](calls_for) the query.
     pub has_job: bool,
@@ -119,14 +118,14 @@ impl QueryingDrone {
         self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await
     }
 
-    /// Checks that this drone may make `change`. If not, returns the verdict to reply with.
+    /// Returns the verdict to reply with if this drone may not make `change`, and otherwise `None`.
     async fn refusal(
         &self,
         key: &KeyConfig,
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // After the cluster moves to another store, a drone may briefly use the old one. Keep new keys out.
+        // A drone may briefly use the old store after the cluster has moved. Open no key's files there.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {
@@ -134,7 +133,8 @@ impl QueryingDrone {
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
         }
-        // Drones must not open a template's code: after a store take-over, any of them could become its home.
+        // Refuse changes to a template's code, which is stored like a key's files. After a store take-over,
+        // any drone could otherwise open it and become its home drone.
         if key.namespace == CODE_NAMESPACE
             && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
         {
@@ -256,7 +256,7 @@ impl QueryingDrone {
                 "resuming a key without its unsaved files: their drone is lost"
             );
         }
-        // The reply has the store's ownership epoch from this replica, so catch up if that may be stale.
+        // The reply takes the store's ownership epoch from this replica, so wait if it may lag.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if *verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(&answer).await?;

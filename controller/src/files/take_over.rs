@@ -51,7 +51,7 @@ async fn begin_or_join<T: Clone + Send + Sync + 'static>(
         let result = task.map(|result| result.ok().flatten().unwrap_or_else(|| Err(Failure::stopping())));
         TakeOverTask { handle, progress, result: result.boxed().shared() }
     };
-    // Discard a finished task's result, since machines that were down may have returned since.
+    // Do not reuse a finished attempt's result, since machines that were down then may have returned.
     slot.lock().take_if(|task| task.handle.is_finished());
     let task = slot.lock().get_or_insert_with(begin).clone();
     timeout(REQUEST_DEADLINE, task.result).await.unwrap_or_else(|_| {
@@ -74,7 +74,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(plan);
     }
     let mut problems = Vec::new();
-    // Ask one drone at a time, since two working copies of one save would upload under the same id.
+    // Ask drones to upload one at a time: two working copies of one save would use the same new save id.
     for (_, drone) in &drones {
         *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
         problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// Records the store's ownership epoch if it exceeds `recorded`, as after an interrupted move of stores.
+/// Records the store's own epoch in the state if it exceeds `recorded`, as after an interrupted store move.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

@@ -1,7 +1,7 @@
 //! Compares the rates of the controllers' clocks.
 //!
-//! Keys expire by the leader's clock, and any voter may lead next. So each follower measures cluster time against its own
-//! clock, as controllers measure their drones. This needs no drone, and so covers a cluster that only has locks.
+//! Keys expire by the leader's clock, and any voter may lead next. So each follower measures cluster time
+//! against its own clock, as controllers measure their drones. This also covers a cluster without drones.
 
 use crate::app::App;
 use crate::drones::drone_clocks::{Drift, FAULT_PPM};
@@ -17,7 +17,7 @@ const READ_MAX: Duration = Duration::from_millis(320);
 /// Measures the clock of one leader at a time.
 #[derive(Default)]
 struct LeaderDrift {
-    /// The term and the cluster time of the last read.
+    /// The term and the cluster time of the last sample of the leader's clock.
     last: (u64, u64),
     drift: Drift,
 }
@@ -26,7 +26,7 @@ impl LeaderDrift {
     /// Adds a sample, and returns the leader's rate error in ppm once it is measured.
     fn read(&mut self, term: u64, cluster_ms: u64, own_ms: i64) -> Option<i64> {
         let (last_term, last_ms) = std::mem::replace(&mut self.last, (term, cluster_ms));
-        // Cluster time stands still until the first write of a term, so a read counts only if it has moved.
+        // Cluster time stands still until a term's first write, so use a sample only if it has moved.
         if term != last_term || cluster_ms <= last_ms {
             self.drift = Drift::default();
             return None;

@@ -11,7 +11,7 @@ use holdfast_tables::{ReadState, StateError, View};
 /// Maximum drone records read. A cluster with this many is assumed to run backends.
 const DRONES_READ_MAX: usize = 32;
 
-/// Returns true if the cluster has templates, drones, saved files, or machines with other roles.
+/// Returns true if the cluster has templates, drones, saved files, or machines that are not only controllers.
 pub fn has_platform<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
     let drones = view.drones(0, DRONES_READ_MAX)?;
     Ok(drones.len() == DRONES_READ_MAX

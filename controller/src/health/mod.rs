@@ -80,7 +80,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // If a restored cluster has replaced this one, hide problems that advise removing its machines.
+    // If a restored cluster has replaced this one, hide the other problems: they advise removing machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))

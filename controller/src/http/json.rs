@@ -33,7 +33,7 @@ pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
         .map_err(|error| first_error::<T>(body).unwrap_or_else(|| not_json(&error)))
 }
 
-/// Parses a JSON object that wraps other bodies, and leaves their bytes as they are. `T` must deny unknown fields.
+/// Parses a JSON object that wraps other bodies, which stay unparsed. `T` must deny unknown fields.
 pub fn parse_envelope<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Failure> {
     check_outline(body)?;
     serde_json::from_slice(body).map_err(|error| named_error::<T>(body).unwrap_or_else(|| not_json(&error)))

@@ -62,7 +62,7 @@ fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     }))
 }
 
-/// Runs `work`. Once `read` shows a large body, each poll takes the `turn` permit.
+/// Runs `work`. Once the byte count `read` shows a large body, each poll needs a permit from `turn`.
 async fn poll_throttled<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {

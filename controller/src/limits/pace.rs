@@ -1,4 +1,4 @@
-//! Keeps floods of requests, reads too, out of the run queue that the drones' sessions use: see [`Pace`].
+//! Paces all requests, including reads, so that a flood cannot delay the drones' sessions: see [`Pace`].
 
 use axum::body::HttpBody;
 use axum::extract::Request;

@@ -32,7 +32,7 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Timeout of a lookup, so that nothing starts for departed clients. Proxies repeat lookups every 5 s.
+/// Timeout of a lookup, so that no key is started for clients that left. Proxies repeat lookups every 5 s.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 /// Requests wait out a failing key's restart delay if it is at most this long, and otherwise fail.
 const BACK_OFF_AWAITED_MS_MAX: u64 = 2_000;
@@ -91,7 +91,7 @@ enum Next {
     Respond(Found),
     /// Wait for a change of this backend, which holds the key.
     Await(String, NoRoute),
-    /// Start the key, unless the only candidates are the drones that this version has `failed_on`.
+    /// Start the key, unless every candidate drone is in `failed_on`, where this version has failed.
     Start {
         current: Box<TemplateRecord>,
         failed_on: Vec<i32>,
@@ -192,7 +192,7 @@ async fn follow(
     }
 }
 
-/// Builds an anonymous token for a public host. It is issued now, so only a later deletion voids it.
+/// Builds an anonymous token for a public host. It is issued now, so no earlier revocation voids it.
 fn token_of_host(
     point: &ReadPoint,
     names: &ClusterNames,
@@ -260,7 +260,7 @@ fn decide<R: ReadState>(
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
-    // Also accept the cluster of a running backend, which stays there when its template moves.
+    // Also accept a proxy of the running backend's cluster, since the template may have moved to another.
     if !is_own_host || !(proxy.serves(&cluster) || is_held_in_cluster(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }
@@ -269,7 +269,7 @@ fn decide<R: ReadState>(
         return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms, allowed_origins }));
     }
     let may_start = question.verb == Verb::Start;
-    // Read the key before the backends, so that one that ends between the reads is not missed.
+    // Read the key's holder before the awaited backends, so that a failure between the reads is not missed.
     let prospect = view.start_decision(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;

@@ -1,4 +1,4 @@
-//! Asks this controller's drones and proxies which controllers they reach, and if proxies reach drones.
+//! Asks this controller's drones and proxies which controllers they can reach, and tests proxy-drone paths.
 
 mod paths;
 mod verdict;
@@ -69,7 +69,7 @@ struct ProberRegistry {
 }
 
 impl Probers {
-    /// Registers a program until the result is dropped.
+    /// Registers a connected drone or proxy for connectivity probes, until the result is dropped.
     pub fn enter(&self, program: ProbingProgram) -> Prober {
         let (latest, replies) = watch::channel(Numbered { id: 0, body: Vec::new() });
         let mut registry = self.0.lock();
@@ -118,7 +118,7 @@ impl Probers {
     }
 }
 
-/// A session's handle for delivering its program's replies.
+/// The handle through which a session delivers the probe results of its drone or proxy.
 #[derive(Debug)]
 pub struct Prober {
     all: Probers,

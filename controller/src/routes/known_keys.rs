@@ -125,7 +125,7 @@ async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult
     check_key(&name, &namespace)?;
     let key = KeyConfig { name, namespace, tag: String::new() };
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
-    // Finish even if the client disconnects, since the key is suspended between the steps.
+    // Finish even if the client disconnects, since a half-done deletion leaves the key suspended.
     run_detached(&app, delete_in_steps(app.clone(), key)).await?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }

@@ -1,7 +1,7 @@
 //! Refuses the unknown fields of templates and executables, and hides a template's secrets.
 //!
-//! Both are stored as the JSON that was written, so deserialising a request skips none of their fields. The
-//! valid names come from the schema of [`TemplateConfig`]. Only its paths are visited, however deep the input is.
+//! Both are stored as raw JSON, so deserialising a request skips none of their fields. The valid names come
+//! from the schema of [`TemplateConfig`]. Only that schema's paths are visited, however deep the input is.
 
 use crate::error::{Failure, shortened};
 use crate::http::operation::schemas_of;
@@ -84,7 +84,7 @@ fn check_fields<'a>(
     prefix: &str,
 ) -> Result<(), Failure> {
     let unknown = Layout::of(executable).objects.iter().flat_map(|(pointer, known)| {
-        // A serialised `SpawnConfig` is a valid template if its fields for a single backend are not set.
+        // Accept `SpawnConfig`'s per-backend fields if unset, so that a serialised one is a valid template.
         let is_known = move |name: &String, value: &Value| {
             known.contains(name)
                 || pointer.is_empty()
@@ -131,7 +131,7 @@ fn dotted(pointer: &str, name: &str) -> String {
 
 /// Returns the valid field, at any depth, that is most similar to the unknown field `name`.
 fn nearest(executable: &Value, pointer: &str, name: &str) -> String {
-    // Without an executable, the template may be meant for either kind.
+    // Without an `image`, the template may be meant for a process, so also suggest a process's fields.
     let processes = executable.get("image").is_none().then_some(&*OF_PROCESS);
     let fields = processes
         .into_iter()

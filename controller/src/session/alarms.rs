@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Maximum waits for an alarm per session: one per backend, plus the wait that is about to replace it.
 const WAITS_MAX: usize = 2 * BACKENDS_LISTED_MAX;
-/// How long an alarm change may wait for a permit, which all drones share.
+/// How long an alarm change may wait for one of the permits that limit the changes of all drones.
 const TURN_DEADLINE: Duration = Duration::from_secs(2);
 
 pub struct Replied {
@@ -59,7 +59,8 @@ impl Alarms {
         Ok(())
     }
 
-    /// Starts the next query, unless the outbox is busy. A wait that is replaced resolves to `None`.
+    /// Starts the next query, unless the outbox is busy. Resolves to `None` if the query waits for an alarm
+    /// and a newer wait of the same backend replaces it.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Option<Replied>> + Send + use<>> {
         let Numbered { id, body } = self.queued.pop_front_if(|_| !drone.outbox.is_busy())?;
         let waiter = is_wait(&body).then(|| body.backend.clone());
@@ -109,7 +110,7 @@ impl Claimant {
         }
     }
 
-    /// Checks that the backend holds its key, and returns the key and any alarm of the same template.
+    /// Checks that the backend holds its key. Returns the key, and any alarm for the backend's template.
     fn stored_at(
         &self,
         ReadPoint { view, now_ms, .. }: &ReadPoint,
@@ -126,8 +127,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// Builds the reply to a read or wait, and marks the alarm as read, so that the backend may change it.
-    /// Changes do not mark it, or a retried change would end an alarm that its first attempt left alone.
+    /// Builds the reply to a read or wait, and marks the alarm as read, which lets the backend change it. A
+    /// reply to a change must not mark it, or a retry of that change could end an unread alarm.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

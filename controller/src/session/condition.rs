@@ -60,7 +60,7 @@ impl Condition {
         self.latest.as_ref()?.files_store()
     }
 
-    /// Allows the next proposal. If `compares`, the record is checked even without a change.
+    /// Allows the next proposal. With `compares`, checks the drone's record even without a new report.
     pub fn tick(&mut self, compares: bool) {
         self.has_proposed = false;
         self.is_due |= compares;
@@ -83,7 +83,7 @@ impl Condition {
         let app = drone.app.clone();
         let session = drone.session.clone();
         let command = Command::DroneCondition { drone_id: drone.id, session, condition: latest.clone() };
-        // The next tick compares again, so a failed proposal is repeated.
+        // Keep `is_due` set, so that the next tick checks the record again and repeats a failed proposal.
         (self.is_in_flight, self.has_proposed, self.is_due) = (true, true, true);
         Ok(Some(async move {
             app.proposals.proposer.propose(command, None, TIMEOUT).await.map(|answer| answer.outcome)

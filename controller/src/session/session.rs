@@ -42,17 +42,17 @@ const TICK: Duration = Duration::from_secs(1);
 const TICKS_PER_READ: u64 = 10;
 /// Sessions' timers fire in this many groups, to save thread wakeups. One big group would delay requests.
 const TICK_GROUPS: u32 = 20;
-/// The common origin of all sessions' ticks.
+/// The instant from which all sessions' timers count their ticks.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends nothing for this long, not even a pong, counts as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Minimum silent ticks before a drone counts as gone, in case this controller itself has stalled.
+/// Minimum silent ticks before a drone counts as gone. Time alone would mislead if this controller stalled.
 const SILENT_TICKS_MIN: u32 = 4;
-/// A drone requests its due renewals within this many ticks of a new session, counting the one at its start.
+/// Ticks that a new session allows its drone for requesting due renewals, counting the tick at its start.
 const FIRST_RENEWAL_TICKS: u64 = 3;
 /// How long proposals may keep failing without a leader before the drone is sent to another controller.
 const FAILING_MAX: Duration = Duration::from_secs(1);
-/// How long this replica may lag before the drone, whose actions it serves, is sent elsewhere.
+/// How long this replica may lag, and so delay the drone's actions, before the drone is sent elsewhere.
 pub(super) const BEHIND_MAX: Duration = Duration::from_secs(2);
 /// How long a closed session keeps recording the messages that its drone had sent.
 const REPORT_DRAIN_MAX: Duration = Duration::from_secs(2);
@@ -112,7 +112,7 @@ enum Done {
     Page(Result<ListProgress, End>),
 }
 
-/// Returns the time until the next tick of the drone's group, `elapsed` after [`TICKS_FROM`].
+/// Returns the time until this drone's session next ticks. `elapsed` is the time since [`TICKS_FROM`].
 fn until_tick(drone_id: i32, elapsed: Duration) -> Duration {
     let phase = TICK * (drone_id.cast_unsigned() % TICK_GROUPS) / TICK_GROUPS;
     TICK - Duration::from_nanos_u128((elapsed + TICK - phase).as_nanos() % TICK.as_nanos())
@@ -176,7 +176,7 @@ impl Session {
 
     /// Records the acknowledgements, reports and notices that the drone has sent, without responding.
     async fn drain_pending_reports(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
-        // Drain the frames that have arrived, since a failed write may have ended the session first.
+        // Read the frames that have arrived. A failed write may have ended the session before they were read.
         for _ in 0..LAST_FRAMES_MAX {
             let Some(frame) = tokio::task::unconstrained(stream.next()).now_or_never() else { break };
             if self.frame(frame).is_err() {
@@ -380,7 +380,7 @@ impl Session {
 
     /// Starts proposing acknowledgements, reports and notices. If the session `has_ended`, they are urgent.
     fn begin_recording(&mut self, has_ended: bool) -> Result<(), End> {
-        // Queue the acknowledgements first, so that they share the entry of an urgent report.
+        // Queue the acknowledgements first, so that they share a log entry with any urgent report below.
         if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
             self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
         }

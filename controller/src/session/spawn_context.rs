@@ -9,7 +9,7 @@ use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::templates::{TemplateReads, VersionReads};
 use holdfast_tables::{ReadState, StateError, View};
 
-/// The send-time part of a spawn's [`RunOptions`], which describes the fields.
+/// The fields of [`RunOptions`] that are filled in when a spawn is sent. They are documented there.
 #[derive(Debug, Default)]
 pub struct SpawnContext {
     pub(super) proxy_secret: Option<String>,
@@ -36,7 +36,7 @@ impl SpawnContext {
     }
 }
 
-/// Returns the origins of the key's host names and key URLs, or else the origin of a connect's URL.
+/// Returns the origins of the key's host names and key URLs, or else that of the URL that a connect returns.
 fn visitor_origins<R: ReadState>(
     view: &View<R>,
     names: &ClusterNames,

@@ -39,13 +39,13 @@ pub const START_INTERVAL: Duration = Duration::from_millis(100);
 /// The shorter interval used while keys with due alarms wait for starts in flight. Otherwise even a fast
 /// drone would get at most [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
-/// Maximum starts per pass of the leader's loop: half of the proposal queue that they share with connects.
+/// Maximum starts per pass of the leader's loop. This leaves half of the proposal queue to clients' connects.
 const STARTS_PER_PASS_MAX: usize = 128;
 /// Maximum starts in flight per drone, so that it can keep renewing its other keys after a mass failure.
 const STARTS_PER_DRONE_MAX: usize = 16;
 /// Limits a namespace's starts in flight at one drone, so that one tenant cannot take every slot.
 const STARTS_PER_NAMESPACE_MAX: usize = 12;
-/// A start is in flight until its program runs, or this long, so that slow image pulls block no other start.
+/// The longest that a start counts as in flight, so that slow image pulls do not block other starts.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
 /// A start from a template, with the drones to propose for it.
@@ -73,7 +73,7 @@ impl PlacedStart {
     }
 }
 
-/// Proposes a start that no connect waits for.
+/// Proposes a command to start a key in the background, with no client's connect request waiting for it.
 pub async fn propose(app: &App, command: Command) -> Result<Answer, Failure> {
     let answer = app.propose(command, None).await?;
     if matches!(answer.outcome, Outcome::Acquired(_) | Outcome::HeldFor { is_new: true, .. }) {
@@ -97,13 +97,13 @@ pub struct Placer<'a, R: ReadState, F> {
     pub presence: &'a DronePresence<F>,
     /// If given, only drones whose last heartbeat was recorded in this term are chosen.
     pub own_term: Option<u64>,
-    /// Whether a start may wait briefly for its key's files to be saved, so as to leave a crowded drone.
+    /// Whether a start may wait briefly for its key's final save, so the key can leave a crowded drone.
     pub may_wait: bool,
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
-    /// Chooses the version and the drones for a start of a free key. Falls back from a trial version that no
-    /// drone can take, unless the start only waits for the final save of the key's files.
+    /// Chooses the version and the drones for a start of a free key. Does not use a version on trial if no
+    /// drone can take it, unless the start only waits for the final save of the key's files.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -246,12 +246,12 @@ pub fn due_starts<R: ReadState>(
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
-                // Propose the start once anyway, so that `apply` parks the key until the next version.
+                // Propose the doomed start, so that `apply` defers the key until the next version.
                 if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;
                 }
-                // Skip the template's other keys, which have the same shortage unless they have files.
+                // Skip the template's other keys. Unless they have files, they would find no drone either.
                 if files.is_none() {
                     break;
                 }
@@ -268,7 +268,7 @@ pub fn due_starts<R: ReadState>(
     Ok(starts)
 }
 
-/// Returns the commands that release the versions whose trials have passed.
+/// Returns the commands that make current each template version that has passed its trial.
 pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, StateError> {
     let mut passed = Vec::new();
     for (name, trial) in view.trials()? {
@@ -305,7 +305,7 @@ async fn keep_starting(app: App) {
     }
 }
 
-/// Rings alarms during a pass of starts, which can be stuck behind connects for seconds.
+/// Keeps firing due alarms while the loop starts keys, since starts can queue behind connects for seconds.
 async fn keep_ringing(app: &App) -> ! {
     loop {
         tokio::time::sleep(START_INTERVAL).await;
@@ -315,7 +315,7 @@ async fn keep_ringing(app: &App) -> ! {
 
 async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, StateError> {
     let local = app.store.local();
-    // Ignore failures, since the next pass finds the same trials again.
+    // Ignore failures, since the loop's next pass proposes to release the same template versions again.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0
         && (local.view.alarm_counts()?.rung == 0

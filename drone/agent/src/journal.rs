@@ -49,7 +49,7 @@ const CHECKSUM_DIGITS: usize = 8;
 pub struct Record {
     /// The boot to which this record's times refer.
     pub boot_id: String,
-    /// The data id of the directory in which the backend was started. Absent in records of older releases.
+    /// The id of the data directory in which the backend was started. Absent in records of older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
     pub backend: String,
@@ -212,15 +212,14 @@ pub struct Found {
     pub end: Content,
 }
 
-/// The current boot and data id, which distinguish an earlier boot of this machine from another machine.
+/// The ids of the current boot and data directory, which tell a reboot apart from another machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Boot {
     pub id: String,
-    /// The data id, which is valid on this machine only: see the drone's module `data_id`.
+    /// The data directory's random id, which is valid on this machine only: see the drone's module `data_id`.
     pub data_id: String,
 }
 
-/// The interpretation of a backend's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Judged {
     pub verdict: DirVerdict,
@@ -248,7 +247,7 @@ fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     if record.boot_id != boot.id {
         let same_machine = record.data_id.as_ref() == Some(&boot.data_id);
         return match (found.guarded, same_machine) {
-            // No lock outlives a boot, so another machine must be sharing the directory.
+            // A guard's lock cannot survive a reboot, so another machine must be sharing the directory.
             (true, _) => DirVerdict::Damaged(Damage::Content(
                 "it is of another boot, but a guard holds the directory".into(),
             )),

@@ -1,8 +1,7 @@
 //! Enables IP forwarding on the machine, and detects whether another program wants it too.
 //!
-//! The kernel treats any sysctl value but 0 as "on". Drones write 2, and drop other forwarded traffic
-//! wherever they find it. An operator or Docker writes 1, which lifts that restriction. So no state file is
-//! needed.
+//! The kernel treats any sysctl value but 0 as "on". Drones write 2, and drop other forwarded traffic while
+//! the value is 2. An operator or Docker writes 1, which lifts that restriction. So no state file is needed.
 
 use crate::kernel::links::Link;
 use crate::kernel::sysctl;

@@ -31,7 +31,7 @@ pub struct Machine {
     state: Mutex<TableState>,
     /// The last logged error from adding accept rules, for each kind of firewall.
     firewall_errors: Mutex<BTreeMap<&'static str, String>>,
-    /// The tables that refused our accept rules, as of the last firewall probe, and that probe's result.
+    /// The tables that refused our accept rules at the last firewall probe, and the problem that it found.
     tested_firewall: Mutex<(String, Option<String>)>,
 }
 
@@ -39,7 +39,7 @@ pub struct Machine {
 struct TableState {
     facts: MachineFacts,
     ports: BTreeMap<u16, SocketAddr>,
-    /// The table as last loaded; `None` while the kernel's table may differ from `facts` and `ports`.
+    /// Our nftables table as last loaded; `None` while the kernel's may differ from `facts` and `ports`.
     loaded: Option<LoadedTable>,
     /// Counts the loads of the nftables table, to recognise an `nft` listing from before the last load.
     loads: u64,
@@ -50,7 +50,7 @@ struct TableState {
 #[derive(Debug)]
 struct LoadedTable {
     rule_count: usize,
-    /// The table's nftables handle, once listed. A new one reveals a restored ruleset with stale ports.
+    /// The table's nftables handle, once listed. It changes if someone restores a ruleset with stale ports.
     handle: Option<u64>,
 }
 
@@ -217,8 +217,8 @@ impl Machine {
         delete_orphaned_tables(self.run, &self.links, &tables)
     }
 
-    /// Probes whether the tables that refuse our accept rules block backends, unless they are unchanged since
-    /// the last probe. A probe itself alters the ruleset.
+    /// Probes whether the tables that refuse our accept rules block backends. Skips the probe if those tables
+    /// are unchanged, because each probe alters the ruleset.
     fn test_firewall(&self, refusing: &[&ListedTable]) {
         let rules = format!("{refusing:?}");
         if self.tested_firewall.lock().0 == rules {
@@ -254,7 +254,7 @@ impl Machine {
 }
 
 /// Returns routing rules that, like our nftables table, drop forwarded traffic that is not the backends'.
-/// Both are needed, since a flush removes the table and systemd-networkd removes foreign routing rules.
+/// Both are needed: an nftables flush removes the table, and systemd-networkd removes foreign rules.
 fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
     let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6: BTreeSet<u32> =

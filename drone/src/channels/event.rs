@@ -27,11 +27,11 @@ pub enum Event {
         /// The time until which the backend asked to stay awake, in milliseconds of `CLOCK_BOOTTIME`.
         awake_boot_ms: Option<i64>,
     },
-    /// A backend asks to stay awake.
+    /// A backend asks not to be terminated as idle for some time.
     Awake {
         backend: String,
         for_ms: i64,
-        /// Receives the drone time at which staying awake ends, or `None` if the backend is terminating.
+        /// Receives until when the backend stays awake (drone's clock), or `None` if it is terminating.
         reply: oneshot::Sender<Option<i64>>,
     },
     /// A command runs in a backend, which therefore counts as in use.

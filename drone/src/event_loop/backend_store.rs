@@ -114,7 +114,7 @@ impl BackendsDir {
     pub fn look(&self, backend: &str) -> io::Result<Found> {
         let dir = self.path().join(backend);
         if !lstat(&dir)?.is_some_and(|meta| meta.is_dir()) {
-            // No drone created this entry, so no backend was started in it.
+            // Drones create only directories here, so no backend was started under this name.
             return Ok(Found::default());
         }
         // Check the lock before reading the outcome: a guard writes the outcome before it releases the lock.

@@ -29,7 +29,7 @@ impl RunningJobs {
                 let saves = success.get_or_try_init(|| attempt).await?;
                 Ok(saves.clone())
             }
-            // These jobs never share a result, since they must see changes made after an earlier one began.
+            // Always run these jobs afresh: they must see changes made since an identical job began.
             FilesJob::Look { .. }
             | FilesJob::Save { .. }
             | FilesJob::History { .. }

@@ -1,4 +1,4 @@
-//! Carries out the effects of the operations on one key's working copy.
+//! Performs the IO that the agent's state machines request for one key's working copy of its files.
 
 use super::exclusions;
 use super::health::OWNER_AGE_MAX;
@@ -130,7 +130,8 @@ impl KeyWorker {
         Ok(FilesEvent::Done)
     }
 
-    /// Reassigns an unsaved working copy to this store if its key has moved here, before it is set aside.
+    /// Reassigns an unsaved working copy from the key's former store to this drone's store, if the key has
+    /// moved. Otherwise the copy would be set aside.
     async fn follow_move(&self) -> Result<()> {
         let Self { keeper, permit } = self;
         if permit.slot.working_copy.lock().note.is_some() {
@@ -233,7 +234,7 @@ impl KeyWorker {
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
         let _promise = keeper.reserve_room(size).await?;
         let mut result = self.download(head, note.clone()).await;
-        // Evict more and retry: other writers may have used the space, and small files have overhead.
+        // The disk is full: others may have used the space, or small files need more. Evict more and retry.
         if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
             && keeper.make_room(size.plus(size)).await?
         {
@@ -242,7 +243,7 @@ impl KeyWorker {
         if let (Err(failure), Some(head)) = (&result, head) {
             keeper.counters.download_failures.inc();
             if failure.is_damage() {
-                // Check the owner before reporting damage: an unmounted store also lacks every object.
+                // An unmounted store also lacks every object, so check the store before reporting damage.
                 keeper.health.check_owner(tenant, Duration::ZERO).await?;
                 // Ignore failure: the next start reports the damage again.
                 let damaged = FilesChange::Damaged { head: head.id };
@@ -295,7 +296,7 @@ impl KeyWorker {
         if may_skip && self.is_untouched().await? {
             return Ok(None);
         }
-        // Check a failing store first, so that an attempt costs a probe instead of a directory scan.
+        // If the store has been failing, probe it first, so that no directory scan is wasted.
         keeper.health.heal(&tenant).await?;
         let dir = slot.dir.join(DATA);
         let known = slot.last_usage.lock().used.filter(|used| used.bytes > BULK_BYTES);

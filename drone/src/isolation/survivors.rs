@@ -67,7 +67,7 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // Guards without a journal may own any unclaimed network link, so wait for all of them.
+        // A guard without a journal may own any unclaimed link, so keep them until all such guards exit.
         for guard in without_journal {
             let _ = guard.ended().await;
         }

@@ -38,8 +38,8 @@ pub const CHECK_SETTINGS_ARGUMENT: &str = "--check-settings";
 /// The advice for a change that running backends would not survive.
 const DRAIN_FIRST: &str = "undo the change, or drain the drone first";
 
-/// Checks `flags`, the environment and the settings file, and prints each problem. systemd's `MAINPID` names the running drone, whose
-/// flags are used if none are given: a unit's `ExecStart=` may have been replaced by a drop-in.
+/// Checks `flags`, the environment and the settings file, and prints each problem. Without `flags`, uses
+/// those of the running drone (systemd's `MAINPID`), since a drop-in may override `ExecStart=`.
 pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> ExitCode {
     let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse::<i32>().ok());
     let running_args = if flags.is_empty() { pid.and_then(command_line) } else { None };
@@ -160,7 +160,7 @@ fn check_data_dir(data_dir: &Path, last: Option<&LastSettings>) -> Result<(), St
     if let Some(was) = was.filter(|was| was != data_dir && !journals(was).is_empty()) {
         return Err(format!("--data-dir was {was:?}, and the running backends depend on it: {DRAIN_FIRST}"));
     }
-    // An existing data directory may be read-only, but a missing one must be creatable.
+    // Require write access only if the data directory has yet to be created.
     if data_dir.join("backends").is_dir() {
         return Ok(());
     }
@@ -217,8 +217,8 @@ fn check_metrics(config: &Config, last: Option<&LastSettings>) -> Result<(), Str
     }
 }
 
-/// Checks that at least one controller accepts the drone. An outage also fails the check: it looks like wrong
-/// URLs, and the next drone would have to rediscover the members that the running drone knows.
+/// Checks that at least one controller accepts the drone. An outage fails the check too, since it looks the
+/// same as wrong URLs, and a restarted drone would have to discover the members anew.
 async fn check_controllers(config: &Config, name: &str, cluster_id: Option<&str>) -> Result<(), String> {
     let urls = config.access.authorise(config.controllers.clone()).map_err(|e| e.to_string())?;
     let tls = config.access.tls().map_err(|e| e.to_string())?;

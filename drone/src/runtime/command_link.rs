@@ -121,8 +121,8 @@ impl AsyncWrite for CommandInput {
         let Self { to: Some(to), is_terminal, .. } = self.get_mut() else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        // Set `IUTF8`, which container engines leave off, at every erase key. Setting it once is not enough,
-        // since a shell restores the modes that it found at startup.
+        // Container engines leave `IUTF8` off, so set it whenever an erase key is typed. Setting it once is
+        // not enough, since a shell restores the modes that it found at startup.
         if *is_terminal && bytes.iter().any(|byte| terminal::ERASE_KEYS.contains(byte)) {
             terminal::erase_whole_characters(&*to);
         }

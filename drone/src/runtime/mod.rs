@@ -80,7 +80,7 @@ pub struct FilesDir {
     pub(crate) path: PathBuf,
     /// The time of the save from which the key resumes, if its home drone was lost.
     pub(crate) as_of: Option<String>,
-    /// The save that was downloaded, if no backend has had the directory since.
+    /// The save that was downloaded into this directory, if no backend has used the directory since.
     pub(crate) downloaded: Option<Save>,
     pub(crate) _permit: Arc<OwnedMutexGuard<()>>,
 }
@@ -92,8 +92,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
-    /// all entries change only after an archive import, since root may have set other owners on purpose.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. If `user` is
+    /// root, does so only after an archive import, since root may have set other owners on purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -190,7 +190,7 @@ pub trait Runtime: Send + Sync + 'static {
     /// Streams the last `lines` lines of a backend's output, and with `follow` the rest until it ends.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 
-    /// Starts a command in a running backend. Returns only once the process exists, so that a pause finds it.
+    /// Starts a command in a running backend. Waits until it exists, so that pausing the backend pauses it.
     fn exec(
         &self,
         backend: &str,
@@ -198,7 +198,7 @@ pub trait Runtime: Send + Sync + 'static {
         streams: CommandStreams,
     ) -> BoxFuture<'static, io::Result<RunningCommand>>;
 
-    /// Kills an inherited backend's guard and then its remaining processes, until none is found. The result
-    /// is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
+    /// Kills an inherited backend's guard and then its remaining processes, until none is found. Returns
+    /// [`Left::Nothing`] only if a check ([`holdfast_agent::Proof`]) shows that the backend is gone.
     fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left>;
 }

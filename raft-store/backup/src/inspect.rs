@@ -23,9 +23,9 @@ pub struct Summary {
     pub term: u64,
     /// The cluster time of the state, in milliseconds.
     pub cluster_time: u64,
-    /// When the backup was made, by that member's wall clock, in milliseconds since the epoch.
+    /// When the backup was made, by its maker's wall clock, in milliseconds since the epoch.
     pub made_at: u64,
-    /// The leader's wall clock at `index`. An export of a stopped controller may be made much later.
+    /// The time of the state, by the leader's wall clock. It can be long before an offline export was made.
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,

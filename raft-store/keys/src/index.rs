@@ -10,7 +10,8 @@ pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, namespace: &str, nam
     cx.txn.put(Table::Keys, row_keys::pair(namespace, name), cx.encode(record));
 }
 
-/// Renews a key whose expiry is in its own row, not a lease page. Skips the expiry index, to save a write.
+/// Renews a key whose expiry is in its own row, not in a lease page. Leaves the expiry index stale to save a
+/// write; the sweep corrects it.
 pub(crate) fn extend_key(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

@@ -23,7 +23,7 @@ pub enum KeyRefusal {
     /// The token does not hold the key.
     NotHolder,
     RenewalPrevented,
-    /// A request has stopped the lock, so it cannot be renewed.
+    /// Someone has asked the lock's holder to stop, so the lock cannot be renewed.
     Stopped,
     NoSuchKey,
     /// Only an expired key can be revoked.
@@ -59,7 +59,7 @@ pub enum KeyNotice {
     Renewed(Renewal),
 }
 
-/// Counts for metrics that an entry's outcome does not include.
+/// The events of one log entry that metrics count, but that the entry's outcome does not show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Keys that expired instead of being released. Each indicates a lost drone or program.
@@ -80,7 +80,7 @@ pub enum RenewOutcome {
     Unknown,
     /// Renewed for the key's own ttl, in milliseconds.
     RenewedFor(u64),
-    /// Renewal is refused permanently, because a request has stopped the lock.
+    /// Renewal is refused permanently, because someone has asked the lock's holder to stop.
     Stopped,
 }
 

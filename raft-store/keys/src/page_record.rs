@@ -27,10 +27,10 @@ pub struct LeasePage {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PagedLease {
-    /// The id of the backend that holds it, or the name of a lock.
+    /// The id of the backend that holds the key, or the name of a lock.
     pub id: PagedId,
     pub token: u64,
-    /// The key's own expiry. In a renewal round it may expire later: see [`crate::Rounds::expiry_of`].
+    /// The key's own expiry. Renewing its whole round may extend it: see [`crate::Rounds::expiry_of`].
     pub expires_at_ms: u64,
     pub renewable: Renewable,
 }

@@ -1,4 +1,4 @@
-//! Resolves replicas' differing checksums, when none has a majority, by the operator's choice of one.
+//! Lets an operator choose the correct checksum when replicas' checksums differ and none has a majority.
 //!
 //! ```text
 //!   the leader has the accepted checksum? ─no─▶ hand over to a voter that has it, which is asked then

@@ -15,7 +15,6 @@ pub fn narrow_link(me: u64) -> String {
     )
 }
 
-/// Explains why member `me` has no leader, from its `links`.
 pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
     let [no_majority, slow_majority, electing] = NoLeader::CAUSES;
     let usable = voters.usable(me, links.clone());

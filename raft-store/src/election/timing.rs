@@ -14,17 +14,18 @@ impl Timing {
         Self(Duration::from_millis(election_timeout_ms))
     }
 
-    /// Returns the interval between pulses, and between heartbeats.
+    /// Returns the interval between status messages (pulses) to each member, and between Raft heartbeats.
     pub fn interval(self) -> Duration {
         (self.0 / 4).clamp(Duration::from_millis(1), Duration::from_secs(1))
     }
 
-    /// Returns the interval between pulses to a silent member.
+    /// Returns the interval between status messages (pulses) to a member that has gone silent.
     pub fn silent_interval(self) -> Duration {
         self.0.min(Duration::from_secs(1))
     }
 
-    /// Returns how long a peer may be silent until it counts as down. Pulses overlap, so latency adds none.
+    /// Returns how long a peer may be silent until it counts as down. Latency needs no allowance, since
+    /// status messages are sent without waiting for replies.
     pub fn silence(self) -> Duration {
         self.0 * 9 / 5
     }
@@ -39,7 +40,7 @@ impl Timing {
         (self.0 * 3).max(Duration::from_millis(1_500))
     }
 
-    /// Returns the timeout for a link's bandwidth probe, less round trips. Probes are half this time apart.
+    /// Returns the timeout of a bandwidth probe, not counting round trips. Probes are half this time apart.
     pub fn probe(self) -> Duration {
         self.response() * 2 / 3
     }

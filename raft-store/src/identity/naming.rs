@@ -74,13 +74,13 @@ pub const STARTS_KEPT: usize = 1024;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Starts {
     count: u64,
-    /// The random numbers of the last [`STARTS_KEPT`] starts, oldest first.
+    /// The random number drawn at each of the last [`STARTS_KEPT`] process starts, oldest first.
     recent: Vec<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Start {
-    /// The start's sequence number, from 1.
+    /// The sequence number of this process start on its disk, from 1.
     pub number: u64,
     pub random: u64,
 }
@@ -97,7 +97,7 @@ impl Starts {
         Start { number: self.count, random: self.recent.last().copied().unwrap_or(0) }
     }
 
-    /// Validates a history that was received from the network.
+    /// Validates a peer's history of process starts.
     pub fn are_plausible(&self) -> bool {
         let known = self.recent.len() as u64;
         (1..=STARTS_KEPT as u64).contains(&known) && known == self.count.min(STARTS_KEPT as u64)
@@ -112,11 +112,10 @@ impl Starts {
     }
 }
 
-/// A disk's identity and its history of starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Disk {
     pub identity: DiskIdentity,
-    /// The disk's starts, ending with the current one.
+    /// The history of process starts on this disk, ending with the current one.
     pub starts: Starts,
 }
 
@@ -135,7 +134,7 @@ pub struct Naming {
 pub struct Founding {
     /// The founding members (see `founders`), optionally followed by the longest ttl (`with_max_ttl`).
     pub members: Vec<String>,
-    /// The id of the member that received the init. Only this member writes the initial membership.
+    /// The id of the member that received `cluster init`. Only this member writes the initial membership.
     pub coordinator: u64,
     pub lease: LeaseConfig,
     /// How long terminated backends are kept, in milliseconds of cluster time.
@@ -158,7 +157,8 @@ impl Naming {
             .is_some_and(|founding| founding.coordinator == self.member_id && founding.identities.is_empty())
     }
 
-    /// Validates ids that another process assigns to this one. An init's coordinator only assigns its own.
+    /// Validates the ids that another process assigns to this one. Refuses to make this process the
+    /// coordinator of `cluster init`, since a coordinator always appoints itself.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
@@ -206,7 +206,6 @@ pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> 
     members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }
 
-/// This member's id, cluster id and disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Me {
     pub id: u64,

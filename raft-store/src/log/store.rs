@@ -170,7 +170,6 @@ impl LogStore {
         tail.last.is_none() && tail.vote.is_none()
     }
 
-    /// Returns the timer that measures the log's syncs, including one in progress.
     pub fn timer(&self) -> &IoTimer {
         &self.shared.timer
     }
@@ -253,7 +252,8 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        // If a truncation holds the lock, read without it: only committed entries are read at that time.
+        // Hold off log truncations while reading. If one is already running, read without the lock, since
+        // only committed entries are read at that time.
         let guard = self.shared.truncation.clone().try_read_owned();
         let reading = tokio::task::spawn_blocking(move || {
             let _guard = guard;
@@ -275,7 +275,7 @@ impl LogStore {
         let mut bytes = 0;
         let mut expected = None;
         let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
-        // Read the purge point only now, so that it covers every file deleted before the iterator was made.
+        // Read the purge point after creating the iterator, so it covers every file that the iterator lacks.
         let first = self.shared.tail().first_unpurged(start);
         for row in rows {
             let (key, value) = row.map_err(io_error)?;
@@ -303,8 +303,8 @@ impl LogStore {
         Ok((entries, true))
     }
 
-    /// Resets cluster time to the last timestamp that is still in the log. A truncated entry's must not
-    /// count, or keys that the surviving leader has granted would expire early (invariant 3).
+    /// Resets cluster time to the last timestamp that is still in the log. If a truncated entry's timestamp
+    /// counted, keys that the surviving leader has granted would expire early (invariant 3).
     pub(super) fn refresh_last_stamp(&self) -> io::Result<()> {
         let (mut at, purged) = {
             let tail = self.shared.tail();

@@ -21,7 +21,7 @@ pub enum Lane {
     Reports,
     /// Renewals of locks. Clients can flood this lane, so it is separate from drones' renewals.
     LockRenewals,
-    /// Everything else that the role `connect` can propose, templates with their starts, and changes of alarms and machines.
+    /// Any other command of the role `connect`, template changes and starts, and alarm and machine changes.
     Requests,
 }
 

@@ -1,4 +1,4 @@
-//! openraft as this crate configures it, and the bytes of its types.
+//! This crate's configuration of openraft, and the encoding of openraft's types.
 
 pub mod encoding;
 pub mod lanes;

@@ -63,7 +63,7 @@ impl Stamper {
     }
 
     pub fn set_last_in_log(&self, stamp_ms: u64) {
-        // Store the time first, so that a reader never pairs a stamp with an earlier arrival time.
+        // Store the arrival time first, so that no reader pairs the new stamp with an earlier arrival time.
         self.logged_boot_ms.store((self.boot_ms)(), Ordering::Release);
         self.last_in_log_ms.store(stamp_ms, Ordering::Release);
     }
@@ -86,8 +86,8 @@ impl Stamper {
         clock.stamp(term, now_ms, logged, leaderless_ms)
     }
 
-    /// Returns how long this node had no leader before it began to lead `term`, or `None` if it has known
-    /// none since its start. The first call in a term measures, so it must precede [`Self::led_quorum`].
+    /// Returns how long this node had no leader before it began to lead `term`, or `None` if it has never
+    /// known one. The first call in a term takes the measurement, so it must precede [`Self::led_quorum`].
     pub fn term_began(&self, term: u64) -> Option<u64> {
         let mut outage = self.outage.lock();
         match *outage {
@@ -109,8 +109,8 @@ impl Stamper {
     /// Returns the cluster time at which `term` began, and the leaderless time before it. Returns `None`
     /// unless `term` is the last term in which this node has stamped an entry.
     ///
-    /// Time without a leader counts even if it has just ended: when a partition heals, the old leader's
-    /// delayed messages arrive just before the election. The caller checks it against the last entry's time.
+    /// A silence counts even if it has just ended: when a partition heals, the old leader's delayed messages
+    /// arrive just before the election. The caller checks the result against the last log entry's time.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
         let now_ms = (self.boot_ms)();

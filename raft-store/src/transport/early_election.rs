@@ -12,7 +12,7 @@ use holdfast_types::backoff::Backoff;
 use openraft::type_config::TypeConfigExt;
 use std::time::Duration;
 
-/// The backoff between attempts to connect, since the kernel closes a process's sockets one by one.
+/// The backoff between connection attempts. A dying leader may not have closed its listener at the first.
 const BACKOFF: Backoff = Backoff::from_ms(1, u64::MAX);
 
 /// The interface that early elections need, implemented by a replica and by a simulated controller.
@@ -34,7 +34,7 @@ pub async fn run(follower: &impl Follower) {
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            // Check for a reconnect first, which invalidates the result of the check.
+            // Poll `changed` first, since a reconnect of the leader makes the result of `work` obsolete.
             biased;
             () = changed => {}
             () = work => {}

@@ -56,7 +56,6 @@ pub async fn write_queued(
     Ok(())
 }
 
-/// Sets the options of a socket that has just connected or was accepted.
 pub fn set_options(stream: &TcpStream) {
     // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
@@ -104,7 +103,7 @@ pub fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
     }
 }
 
-/// Returns true if `socket` has data in flight, and the peer has acknowledged some `within` this time.
+/// Returns true if `socket` has data in flight, and the peer's last TCP ACK is more recent than `within`.
 pub fn is_sending(socket: RawFd, within: Duration) -> bool {
     tcp_info(socket)
         .is_some_and(|info| info.tcpi_unacked > 0 && u128::from(info.tcpi_last_ack_recv) < within.as_millis())

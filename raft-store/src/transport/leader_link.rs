@@ -73,7 +73,6 @@ impl LeaderLink {
         Incoming { from, known: self.0.clone() }
     }
 
-    /// Records a message from `leader`.
     pub fn heard(&self, leader: Leadership) {
         self.0.send_if_modified(|known| {
             let is_newer = known.leader.is_none_or(|(newest, _)| newest < leader);

@@ -1,8 +1,8 @@
 //! The encoding of records and messages: a version byte, then standard bincode. Tests pin the bytes.
 //!
-//! During a rolling upgrade, members of two adjacent releases apply the same log, and must write the same bytes (invariant 10). The
-//! *format level* makes them agree: a replicated number that says which commands, layouts, tables and rules every member
-//! understands. An operator raises it once all members run the new release.
+//! During a rolling upgrade, members of two adjacent releases apply the same log, and must write the same
+//! bytes (invariant 10). The *format level* makes them agree: a replicated number that says which commands,
+//! layouts, tables and rules every member understands. An operator raises it once all members are upgraded.
 //!
 //! A cluster serves only from [`FORMAT_LEVEL_MIN`] on, so proposers and readers check for no earlier level. Programs still read every
 //! layout that was ever stored, and `apply` keeps the rules of every level for old logs ([`crate::old_levels`]).
@@ -205,7 +205,6 @@ pub fn encode_at(value: &impl Format, level: u32) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a value whose encoding is the same at all format levels.
 pub fn encode<T: SameAtAllLevels>(value: &T) -> Vec<u8> {
     encode_at(value, FORMAT_LEVEL_FIRST)
 }

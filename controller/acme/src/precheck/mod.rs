@@ -28,8 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_BYTES_MAX: usize = 1024;
 const PROBES_MAX: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The pause before each poll of the proxies for a challenge response. An unreachable proxy gets only the
-/// first pause to receive that response.
+/// The pause before each check that the proxies have a challenge response. Unreachable proxies are not waited
+/// for, so they get only the first pause to receive it.
 const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -41,8 +41,8 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
-    /// The number of proxies, if this is the first order for the cluster's name. Only that order waits for
-    /// missing machines, since a dead machine must not block renewals or new hosts.
+    /// The number of proxies that have joined, if this is the first certificate order for the cluster's name.
+    /// Only that order waits for missing machines, since a dead one must not block renewals or new hosts.
     pub joined_during_setup: Option<usize>,
 }
 
@@ -80,7 +80,7 @@ impl Precheck {
         own.review(name, &self.probe_all(&covered, found, &own).await)
     }
 
-    /// Waits until no reachable proxy lacks `response`, with a timeout so that a stale one blocks no order.
+    /// Waits until every reachable proxy has `response`. Times out, so that a stale proxy blocks no order.
     pub async fn await_response(&self, name: &str, response: &ChallengeResponse) {
         let Ok(resolver) = fresh_resolver() else { return };
         let proxies = addresses(&resolver, &self.host).await.unwrap_or_default();

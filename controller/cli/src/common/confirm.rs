@@ -33,8 +33,8 @@ pub(crate) fn ask_value(question: &str, flag: &str, out: &Out) -> Result<String,
     Ok(answer.trim().to_owned())
 }
 
-/// Maps `NotFound` and `Forbidden` to `None`, for reads that look for a risk. Any other error must end the
-/// command, which would otherwise skip its confirmation.
+/// Maps `NotFound` and `Forbidden` to `None`, for reads that decide whether to ask for confirmation. Any
+/// other error must end the command, which would otherwise proceed without asking.
 pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match read {
         Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {

@@ -53,7 +53,7 @@ pub(crate) async fn run(
         let mut done = [certificates().await?, controllers().await?].concat();
         match reporter.report().await {
             Ok(lines) => done.extend(lines),
-            // Only warn: the renewals have succeeded, and a failed report must not hide that.
+            // Only warn: a failed report must not hide that any due certificates were renewed.
             Err(error) => out.note(&format!("warning: {}", plain(error))),
         }
         let text = if done.is_empty() { "nothing is due".to_owned() } else { done.join("\n") };
@@ -70,7 +70,7 @@ pub(crate) async fn run(
         }
         done
     };
-    // Run the loops concurrently: a request can block for long if controllers' certificates expired.
+    // Run the loops concurrently, so that a request stuck on an expired certificate delays no other loop.
     tokio::select! {
         left = repeat(layout, &check_in, certificates, out) => left,
         left = repeat(layout, &ask_in, controllers, out) => left,
@@ -136,7 +136,7 @@ struct Reporter<'a> {
     common: &'a AgentState,
     /// The error from the last attempt to apply newer settings or to reload the drone.
     update_failure: Option<String>,
-    /// Whether the last check found problems. It takes two in a row to report any, so restarts are ignored.
+    /// Whether the last check found problems. Only two such checks in a row are reported, to ignore restarts.
     had_problems: bool,
     /// The applied settings version, and the time since which all files have matched it.
     complete_since: Option<(SettingsVersion, Instant)>,

@@ -118,7 +118,7 @@ async fn is_superseded(listen: SocketAddr, in_file: &[CertificateDer<'_>], domai
     chain != in_file && check_chain(&chain, &[], &[host]).is_ok()
 }
 
-/// Returns true if the proxy has had time to reload `file`, but still serves an earlier `chain`.
+/// Returns true if the proxy has had time to reload `file`, but the `chain` that it serves still differs.
 fn is_ignored(file: &Path, chain: &[CertificateDer]) -> bool {
     let age = file.metadata().and_then(|file| file.modified()).ok().and_then(|at| at.elapsed().ok());
     let in_file = std::fs::read_to_string(file).map(|text| certificates_in(&text)).unwrap_or_default();

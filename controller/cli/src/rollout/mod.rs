@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// Failed starts after which a key has failed. A drone may cause one, so the second start uses another.
+/// A key has failed after this many failed starts. The drone may be at fault, so the retry uses another.
 pub(crate) const STARTS_MAX: usize = 2;
 /// Limit on failed starts with a new version before a key with files returns to its previous version. Two
 /// normally suffice, but a failure counts half on a drone that is suspected of being faulty.
@@ -93,7 +93,7 @@ impl<'a> Restarter<'a> {
         newest_backends(&self.client, query).await
     }
 
-    /// Lists the template's keys, ignoring their failures with the `suspect` version or an unreleased one.
+    /// Lists the template's keys. Failed starts with the `suspect` or an unreleased version do not count.
     pub(crate) async fn keys(
         &self,
         history: &TemplateHistory,
@@ -108,14 +108,14 @@ impl<'a> Restarter<'a> {
         Ok(keys)
     }
 
-    /// Lists the template's keys, or `only` one, except keys that must not start from the template again.
+    /// Lists the template's keys (or just `only`), except those suspended or kept with another template.
     pub(crate) async fn survey(
         &self,
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // List all kept keys, since a filter by template would hide the keys to exclude: those that are only
-        // suspended, or are kept with another template.
+        // Find the keys to exclude: suspended ones, and those kept running with another template. Filtering
+        // the list by template would hide both kinds.
         let ruled = match self.client.list_kept_keys(None, None).try_collect::<Vec<_>>().await {
             // A tenant's token may restart its keys but may not list kept keys.
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
@@ -126,7 +126,7 @@ impl<'a> Restarter<'a> {
         let mut backends = self.backends(only).await?;
         backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
-        // Do not count a key kept only by its alarm: it may be a job, whose exit with 0 is not a failure.
+        // A key that runs only for its alarm does not count as kept: it may be a job, which may exit with 0.
         let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
         Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
     }
@@ -217,7 +217,7 @@ impl<'a> Restarter<'a> {
         let ended_at = Instant::now();
         let mut had_drone_at = ended_at;
         loop {
-            // The leader starts a kept key itself. The connect finds that backend, or says why it cannot.
+            // If the key is kept running, the leader starts it, and the connect only finds that backend.
             match self.connect_within(&key.key, RESTART_WAIT_MS).await? {
                 Ok(id) => {
                     if let Some(new) = self.follow(&id, watch_ms, state).await?.filter(works) {
@@ -226,7 +226,7 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // A key that awaits its final save gets the same refusal as one without a drone.
+                    // A start that awaits the key's final save is also refused as lacking a drone.
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();

@@ -1,4 +1,4 @@
-//! The task that renews one round, a set of locks that share a request, as its [`RenewalSchedule`] says.
+//! The task that renews a round: a set of locks that share one request. [`RenewalSchedule`] says when.
 
 use super::schedule::{LockOutcome, Renewal, RenewalSchedule};
 use super::sleep_until;
@@ -87,7 +87,7 @@ impl Renewer {
     /// Tries the controllers in turn until one responds or the locks are gone. An overdue attempt stays in
     /// flight alongside later ones, since the whole cluster may be slow.
     async fn renew(&self, renewal: Renewal, urgent_ms: u64) -> Renewal {
-        // Once the renewal is urgent, skip the request limit: an extra connection is better than a lost lock.
+        // Once the renewal is urgent, stop waiting for a request slot: an extra connection beats a lost lock.
         let _slot = tokio::select! {
             biased;
             slot = self.slots.acquire() => slot.ok(),
@@ -119,7 +119,7 @@ impl Renewer {
                 break;
             }
             awaited.retain(|url| patient_at.as_ref() != Some(url));
-            // Keep polling the other attempts during the pause, since a busy runtime polls rarely.
+            // Pause before the retry, but keep polling the attempts in flight, and stop if one succeeds.
             let succeeded = async {
                 while let Some((ended, patient_at)) = in_flight.next().await {
                     if ended.is_ok() {

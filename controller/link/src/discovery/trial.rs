@@ -16,7 +16,6 @@ const REQUEST_MAX: Duration = Duration::from_secs(5);
 /// Details from a controller that accepted the drone's socket. A `--forward-auth` service may hide them.
 #[derive(Debug)]
 pub struct Acceptance {
-    /// The id of the controller's cluster.
     pub cluster_id: Option<String>,
     /// The only name that the drone may have, if its token was issued for one.
     pub only_name: Option<String>,

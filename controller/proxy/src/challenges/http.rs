@@ -21,7 +21,7 @@ pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) ->
         (Some(token), Some(thumbprint)) if is_token(token) => {
             text(StatusCode::OK, format!("{token}.{thumbprint}"))
         }
-        // Never redirect a challenge: a CA follows redirects, so a backend could obtain a certificate.
+        // Never redirect a challenge: the CA would follow it to a backend, which could obtain a certificate.
         (Some(_), _) => text(StatusCode::NOT_FOUND, "there is no such challenge\n".to_owned()),
         (None, _) => match https_url(parts, cluster) {
             Some(url) => response::redirect(StatusCode::PERMANENT_REDIRECT, url),

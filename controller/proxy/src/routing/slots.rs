@@ -70,7 +70,7 @@ impl RequestSlots {
         }
     }
 
-    /// Returns whether to close the connection after `status`, so refused clients do not use the last ones.
+    /// Returns whether to close the connection after `status`. If connections are scarce, any error does.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
         status.as_u16() >= 400 && self.lacks_connections()
     }
@@ -80,7 +80,7 @@ impl RequestSlots {
         is_scarce(self.connections.len(), self.max)
     }
 
-    /// Takes a slot to wait for a route. If `host` has used up its share, displaces its oldest request.
+    /// Takes a slot to wait for a route. If `host` has used up its share, its oldest request is displaced.
     ///
     /// Connection tokens do not reveal their backend, so their requests all count as one host. The route of a
     /// ready backend still arrives long before its request would be displaced.
@@ -100,7 +100,6 @@ impl RequestSlots {
     }
 }
 
-/// The slot of a request that waits for a route.
 pub(crate) struct WaitSlot<'a> {
     slots: &'a RequestSlots,
     host: &'a str,

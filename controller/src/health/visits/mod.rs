@@ -28,7 +28,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Timeout for asking another member. It is long, since a timeout may close a connection used by saves.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Collects the failed visits of this controller, and of the `others` that respond within `deadline`.
+/// Collects the reports of undelivered requests from this controller, and from `others` within `deadline`.
 pub async fn gather(app: &App, others: &[u64], deadline: Duration) -> Vec<FailedVisits> {
     let fetched = join_all(others.iter().map(|member| fetch(app, *member, deadline))).await;
     let own = app.failed_visits.lock().clone();

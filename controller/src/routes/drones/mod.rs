@@ -41,7 +41,7 @@ fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
     is_eligible(&undrained, now_ms, demand, None).is_some()
 }
 
-/// Returns the requirements on drones, or defaults before the cluster is formed.
+/// Returns what the key ttl demands of a drone, such as a recent heartbeat, or defaults without a cluster.
 pub fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
     Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
@@ -60,7 +60,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores)
             plane_version: drone.session.version,
             plane_hash: drone.session.git_hash,
             controller: App::controller_name(drone.session.controller),
-            // Use the drone's heartbeat, since controllers record none of their own.
+            // Report the age of the drone's heartbeat, since controllers record no heartbeats of their own.
             controller_heartbeat_age: age_s,
         },
     }
@@ -268,7 +268,7 @@ pub async fn drain(
     let deadline_in_ms = request.deadline_ms;
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
     let mut drained = update(&app, command, write).await?;
-    // Count unsaved keys after backends, so that a backend that ends in between is not missed.
+    // Count unsaved keys after the backends, so that a backend that ends in between counts as unsaved.
     let point = app.read_back().await?;
     let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
         Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
@@ -318,7 +318,7 @@ async fn declare_lost(
         }
     };
     silence::confirm(app, &cluster, &drone, &incarnation, write.idempotency.as_ref()).await?;
-    // Only the first entry is recorded under the idempotency key. A retry continues after that entry.
+    // Only the first proposal carries the idempotency key. A retry replays it, and then proposes the rest.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
     let mut any_replayed = false;

@@ -31,7 +31,7 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use utoipa::PartialSchema;
 
-/// Limits the objects of code in memory, in total and per address.
+/// Limits how many code objects are held in memory for transfers, in total and per client address.
 static TRANSFERS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 4));
 
 pub fn routes() -> Vec<Route> {
@@ -65,7 +65,7 @@ fn object(query: &QueryArgs) -> Result<ObjectName, Failure> {
     object.ok_or_else(|| Failure::invalid("object", "must be a name that Holdfast writes in that folder"))
 }
 
-/// Returns a relay through a drone of `store`, or `None` for the built-in store.
+/// Returns a relay that reaches `store` through one of its drones. The built-in store needs none.
 async fn relay_to(app: &App, name: &str, store: &str) -> Result<Option<CodeRelay>, Failure> {
     if store == CLUSTER_STORE {
         return Ok(None);
@@ -78,7 +78,7 @@ async fn relay_to(app: &App, name: &str, store: &str) -> Result<Option<CodeRelay
 /// Checks that the caller may read the template's code, and returns the store that has it.
 async fn readable_store(app: &App, caller: &Caller, name: &str) -> Result<String, Failure> {
     check_name("name", name)?;
-    // Check this here, since a `--forward-auth` service may allow every GET below `/templates`.
+    // Check the caller here, since a `--forward-auth` service may allow every GET below `/templates`.
     if caller.hides_secrets {
         let why = "only those who may read a template's secrets can read its code";
         return Err(Failure::new(ApiErrorKind::Forbidden, why));
@@ -143,7 +143,7 @@ async fn put(
     let key = code_key(&name);
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = view.files(&key)?.unwrap_or_default();
-    // Fence the write here, since a bucket would let it overwrite an object of a committed save.
+    // Refuse a superseded upload here, since a bucket would let it overwrite a committed save's object.
     if view.code_writer(&record, now_ms)? != Some(object.save.generation) {
         return Err(fenced());
     }

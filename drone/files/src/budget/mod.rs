@@ -35,13 +35,13 @@ const LANE_BUFFER_BYTES: usize = 40 << 20;
 const LANE_TREE_BYTES: usize = 32 << 20;
 
 pub(crate) static SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(24, Some(LANE_TREE_BYTES)));
-/// The lane for saves of running backends. It has many slots, since most of these saves are small, and no
-/// budget for listings, since theirs stay in memory anyway.
+/// The lane for saves of running backends. It has many slots, since most of these saves are small. It has no
+/// memory budget for listings, since a running backend's listing stays in memory anyway.
 pub(crate) static LIVE_SAVES: LazyLock<Lane> = LazyLock::new(|| Lane::new(64, None));
 pub(crate) static DOWNLOADS: LazyLock<Lane> = LazyLock::new(|| Lane::new(32, Some(LANE_TREE_BYTES)));
 
 pub(crate) struct Permit {
-    /// The part that counts against the transfer's private buffer, or against its limit on shared buffers.
+    /// A permit for the transfer's private buffer, or for part of its allowance of shared buffers.
     own: OwnedSemaphorePermit,
     shared: Option<Share>,
 }
@@ -173,7 +173,7 @@ impl Transfer {
         Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
     }
 
-    /// Tries to reserve a listing's memory, once per transfer. On false, call [`Self::allow_large_tree`].
+    /// Tries to reserve memory for a save's listing, once. If that fails, call [`Self::allow_large_tree`].
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
         let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;

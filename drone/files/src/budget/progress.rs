@@ -29,7 +29,7 @@ impl Progress {
         counters.total.max(counters.done)
     }
 
-    /// Returns a count of entries, blocks and requests, including those of transfers ahead in the queue.
+    /// Counts the entries, blocks and requests handled, including by transfers ahead of this queued one.
     pub fn steps(&self) -> u64 {
         let counters = &mut *self.0.lock();
         if let Some((others, counted)) = &mut counters.behind {
@@ -50,7 +50,7 @@ impl Progress {
         counters.steps += 1;
     }
 
-    /// Counts the steps of `others` as this transfer's own until `wait` ends or is dropped.
+    /// While `wait` runs, counts the steps of the transfers ahead in the queue (`others`) as this one's own.
     pub(crate) async fn behind<T>(&self, others: &'static AtomicU64, wait: impl Future<Output = T>) -> T {
         struct Waiting<'a>(&'a Progress);
         impl Drop for Waiting<'_> {

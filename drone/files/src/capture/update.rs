@@ -12,7 +12,7 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
     hash(&[&dir.to_le_bytes(), name].concat())
 }
 
-/// Gives each inode the catalog's id for its path, so that the pages of unchanged entries stay the same.
+/// Gives each inode the id that its path has in the catalog, so unchanged catalog pages stay the same.
 ///
 /// Marks all files for reading, except those that have not changed since the directory equalled this catalog.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
@@ -45,7 +45,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             let Some(node) = is_free.then(|| claim(saved_id)).flatten() else { continue };
             tracker.mirror[id].saved_id = Some(saved_id);
             if tracker.mirror[id].kind() == Kind::Directory {
-                // A rename would have moved the stamps of both the directory and its parent.
+                // The directory was not renamed if it or its parent is unchanged: a rename touches both.
                 let has_stayed = tracker.predates_baseline(id) || tracker.predates_baseline(dir);
                 remaining.push((id, saved_id, is_certain && has_stayed));
             } else if is_certain && tracker.predates_baseline(id) && node == tracker.mirror[id].stamp.node {
@@ -146,7 +146,7 @@ pub(crate) fn apply(
     check_data(catalog.totals.data_bytes).map(|()| needs_save)
 }
 
-/// Fails a save whose catalog disagrees with the mirror, and makes the next save read everything.
+/// Fails a save whose catalog disagrees with the tracker's inodes, and makes the next save read everything.
 fn catalog_mismatch(tracker: &mut Tracker, id: Id) -> FilesError {
     let error = tracker.failed(id, std::io::Error::other("its listing is out of step with the last save"));
     tracker.restart();

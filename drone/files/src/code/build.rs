@@ -22,8 +22,8 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 impl KeyStore {
-    /// Saves code in format 2, reading only the parent's listing from the store. Writes nothing and returns
-    /// `None` if the parent has the same content and is complete in the store.
+    /// Saves a template's code in format 2. Of the parent save, it reads only the listing. Writes nothing and
+    /// returns `None` if the parent has the same content and is complete in the store.
     pub async fn save_code(
         &self,
         source: CodeSource,

@@ -15,7 +15,7 @@ pub const DEPTH_MAX: usize = 128;
 /// The limit on the total length of all entry names and symbolic link targets.
 pub const NAMES_BYTES_MAX: usize = 16 << 20;
 
-/// The limit on a save's extents. A save without split blocks stays below half of it.
+/// The limit on a save's extents. A save that stores only whole blocks needs fewer than half as many.
 pub(crate) const EXTENTS_MAX: usize = 1_000_000;
 /// The index of the root's entry and of its node.
 pub(crate) const ROOT: u32 = 0;

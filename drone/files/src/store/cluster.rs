@@ -207,7 +207,8 @@ impl Controllers {
         }
     }
 
-    /// Like [`Self::replaced`], but waits while the transfer advances: congestion can delay any probe.
+    /// Resolves once another controller is chosen and the transfer has stalled. A failed readiness probe is
+    /// not enough, since congestion can delay any probe.
     async fn given_up(&self, url: &str, turn: &Turn) {
         loop {
             self.replaced(url).await;

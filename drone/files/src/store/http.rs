@@ -252,8 +252,8 @@ fn host_of(uri: &http::Uri) -> String {
     uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
 }
 
-/// Classifies an error in a response's body. A stall here is retried, since the store is alive. A stall
-/// before the response is not, since a duplicate of that request was already sent.
+/// Classifies an error in a response's body. A stalled body is retried, since the store is alive. A stall
+/// before the response is not, since the stalled request has already been sent a second time.
 fn body_error(host: &str, error: &SendError) -> HttpError {
     match error {
         SendError::Stalled(stall @ Stall::Silent(_)) => {

@@ -56,7 +56,7 @@ impl KeyStore {
                 Err(error) => return Err(error),
             }
         }
-        // Check every object: the directory may be deleted after this save, so replace lost objects now.
+        // Check the store for every reused object now, while the local files can still replace lost ones.
         self.check(&mut base, new, usize::MAX).await.map(|()| base)
     }
 
@@ -83,7 +83,7 @@ impl KeyStore {
         objects: &[Object],
         new: &NewSave,
     ) -> Result<Vec<ObjectName>> {
-        // Ask for each object's size: a running backend makes so many objects that listing takes minutes.
+        // Avoid listing the key's objects: a running backend makes so many that it takes minutes.
         let sizes: Vec<Option<u64>> = if [source.kind, new.kind].contains(&SaveKind::Running) {
             self.sizes(objects.iter().map(Object::name)).await?
         } else {

@@ -124,7 +124,7 @@ impl Commands {
         }
     }
 
-    /// Starts a supervisor. In a process backend, also starts the command and returns its PID.
+    /// Starts a supervisor thread. Outside a container, also starts the command and returns its PID.
     fn supervise(
         &self,
         PendingCommand { channel, supervision }: PendingCommand,

@@ -1,6 +1,6 @@
 //! Reconciles a sandbox's mounts with changes on the host.
 //!
-//! - Unmounts do not propagate into a sandbox, which would keep an unmounted disk busy.
+//! - The host's unmounts do not propagate into a sandbox, so the sandbox would keep such a disk busy.
 //! - When the machine replaces a file, as `useradd` and DHCP clients do, the kernel removes the mounts on it.
 
 use super::Context;
@@ -66,7 +66,7 @@ impl MountTable {
         Ok(text.split(|byte| *byte == b'\n').filter_map(Mounted::parse).collect())
     }
 
-    /// Unmounts everything below the `covered` directories, where it would become unreachable. Returns the
+    /// Unmounts everything below the `covered` directories, which a new mount will hide. Returns the
     /// remaining mounts, except the ancestors of `covered`.
     pub fn release_below(&mut self, covered: &[&PathBuf]) -> io::Result<Vec<Mounted>> {
         let mut others = Vec::new();

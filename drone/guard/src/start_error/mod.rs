@@ -15,7 +15,7 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-/// A [`SetupStage`] is encoded in an error number as a multiple of this. Real ones end at 4095.
+/// A [`SetupStage`] is encoded in an error number as a multiple of this. Real error numbers end at 4095.
 const MARK: i32 = 0x1000;
 const SHOWN_MAX: usize = 200;
 
@@ -44,7 +44,7 @@ pub(crate) fn describe_own(arm: &Arm, error: &io::Error) -> String {
 }
 
 /// Like [`describe_own`], but called in the guard with the `error` of [`Command::spawn`]. `enter_backend`
-/// repeats the steps before that exec in a new child.
+/// runs in a new child, and repeats the setup that preceded the failed exec.
 pub(crate) fn describe_child(
     arm: &Arm,
     error: &io::Error,

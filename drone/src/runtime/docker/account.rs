@@ -83,7 +83,7 @@ struct AccountChanges {
 }
 
 impl ImageAccounts {
-    /// Computes the changes for a user. `home` is the container's `HOME`, which defaults to `/etc/passwd`.
+    /// Computes the changes to a user's account. `home` is the container's `HOME`, which overrides `passwd`.
     fn changes(&self, uid: u32, gid: u32, home: Option<&str>) -> AccountChanges {
         let entry = self.passwd.lines().find(|line| entries(line).any(|entry| entry.1 == uid));
         let [old_home, old_shell] = [5, 6].map(|index| entry.and_then(|entry| entry.split(':').nth(index)));

@@ -129,7 +129,6 @@ pub async fn check_engine(socket: &Path) -> Result<(), String> {
     preflight::check(socket).await.map_err(|e| e.to_string())
 }
 
-/// Checks that the engine at `socket` supports `--isolate-backends`.
 pub async fn check_engine_isolates(socket: &Path) -> Result<(), String> {
     let engine = Engine::new(socket.to_owned());
     let silent = |_| format!("--docker-socket {}: the engine does not respond", socket.display());
@@ -233,12 +232,13 @@ impl DockerRuntime {
             let problem = "is for a drone that runs processes; this one runs containers";
             return Err(FieldError::new("executable.command", problem).into());
         };
-        // Create the start permit outside the cancellable `make`, or it could appear after its removal.
+        // Create the file that permits the container's start outside `make`. If `make` were cancelled, the
+        // file could still appear after the cleanup.
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {
             made = self.make(&spec, docker, &dir, observations) => made,
-            // Cancelling is safe: a partly created container cannot start once its permit is removed.
+            // Cancelling is safe: the container cannot start once its permit file is removed.
             () = end_requested(desired.clone()) => Ok(None),
             () = self.renew_while_creating(desired.clone(), observations) => Ok(None),
         };
@@ -362,7 +362,7 @@ impl DockerRuntime {
         spawn_blocking(make).await.map_err(io::Error::other)?
     }
 
-    /// Creates the container and everything that it needs except its start permit.
+    /// Creates the container and everything that it needs, except the file that permits it to start.
     async fn make(
         &self,
         spec: &BackendSpec,
@@ -406,7 +406,7 @@ impl DockerRuntime {
             let completed = self.accounts.complete(&docker, &container).await;
             completed.map_err(|e| io::Error::other(format!("cannot give its user an account: {e}")))?;
         }
-        // Start the backend even if it cannot be given the mount, since it may only need to read there.
+        // Start the backend even if its user cannot be made the mount's owner: it may only need to read.
         if mount.is_some()
             && user.is_none()
             && let Err(e) = self.give_mount_to_image_user(&docker, &container, spec, &fields).await

@@ -10,7 +10,6 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// An action that is ready to be sent to its drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {
     /// The action's id in the drone protocol, `ak-…`.
@@ -80,7 +79,8 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if the terminate order may be sent. One for idleness goes only to the process that saw it.
+/// Returns true if the terminate order may be sent. An order to end an idle backend goes only to the drone
+/// process that reported it idle.
 fn is_end_current(backend: &BackendRecord, drone: &DroneRecord) -> bool {
     !backend.ends_as_idle
         || backend.activity.as_ref().is_some_and(|notice| notice.incarnation == drone.incarnation)
@@ -88,8 +88,8 @@ fn is_end_current(backend: &BackendRecord, drone: &DroneRecord) -> bool {
 
 /// Returns the start of a spawn's lease on the drone's clock, or `None` if `action` is no spawn for it.
 ///
-/// For a Holdfast drone, the time of the acquisition's heartbeat is calculated back from its latest
-/// heartbeat. A heartbeat is recorded after the clock is read, so the result is never too late.
+/// For a Holdfast drone, the lease starts at the last heartbeat before the acquisition, whose time is
+/// calculated back from the latest one. Heartbeats are recorded late, so the result errs early.
 fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
     let PendingAction::Spawn { target, local_time_ms, heartbeat_at_ms, .. } = action else { return None };
     match target {

@@ -8,7 +8,8 @@ pub const TERMINATED_KEEP_MS_DEFAULT: u64 = HOUR_MS;
 pub const START_FAILS_MS: u64 = 10_000;
 /// A backend that exits or fails by itself this soon after it was scheduled counts towards a crash loop.
 pub const CRASH_MS: u64 = 10 * 60 * 1000;
-/// Maximum number of workloads for which a drone is demoted. The namespace with the most loses its oldest.
+/// Most workloads that can be marked as failing on one drone. Beyond that, the namespace with the most marks
+/// loses its oldest.
 pub const DEMOTIONS_MAX: usize = 32;
 /// The initial delay before a workload is retried on a drone where it failed. Doubles with each retry.
 pub const PROBE_MS_MIN: u64 = 30_000;
@@ -28,14 +29,13 @@ pub const SUPPLIED_ID_KEEP_MS: u64 = 30 * DAY_MS;
 pub const HEARD_REINDEX_MS: u64 = 10_000;
 /// The default lifetime of a connection token, and its maximum at format level 1.
 pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
-/// How long a user's revocation is kept at format level 1. Later levels may merge it with others after this
-/// time. It exceeds the default token lifetime, because token expiry uses a leader's live clock, which may be
-/// ahead of the log and so of the next leader's clock.
+/// How long a user's revocation is kept at format level 1; later levels may then merge it with others. It
+/// exceeds the default token lifetime, since the clock that set a token's expiry may lead the next leader's.
 pub const REVOCATION_KEEP_MS: u64 = 2 * CONNECTION_TOKEN_VALID_MS;
 /// Maximum number of users with revoked tokens per backend.
 pub const REVOKED_USERS_MAX: usize = 1000;
-/// The minimum idle timeout after a proxy reports a backend in use, which it does every 7 s, so that two
-/// reports must be missed. It applies to Plane drones, which see no connections.
+/// The minimum idle timeout of a backend on a Plane drone, which sees no connections. Proxies report a
+/// backend in use every 7 s, so it ends only after two missed reports.
 pub const KEEP_ALIVE_COVERS_MS: u64 = 15_000;
 /// How long a soft termination is delayed, so that proxies first stop routing key URLs to the backend.
 pub const DRAIN_REQUESTS_MS: u64 = 200;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[ext(CodeReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the code with save id `id` if it is pinned. A new version may use only pinned code.
+    /// Returns the code in save `id` if a checkpoint protects it from deletion, as a new version requires.
     fn code(&self, template: &str, id: SaveId) -> Result<Option<Code>, StateError> {
         let record = self.files(&code_key(template))?.unwrap_or_default();
         let save = record.checkpoints.saves.get(&id.to_string());
@@ -34,7 +34,7 @@ pub impl<R: ReadState> View<R> {
         Ok(generation.filter(|generation| *generation > record.generation))
     }
 
-    /// Returns the pinned saves that are still needed by a version, a backend or a recent upload.
+    /// Returns the saves of a template's code that a version, a backend or a recent upload still needs.
     fn needed_code(
         &self,
         template: &str,

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// Another data directory took the drone's name. Counts only before a restored cluster owns the store.
+    /// Another data directory took the drone's name. This ends the wait only before the store's take-over.
     Replaced,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
     }
 }
 
-/// Handles a repeated take-over of a store: waits for newly known drones, and gives up those that are gone.
+/// Handles a repeated take-over of a store, by replacing the list of drones whose unsaved files are awaited.
 pub(super) fn repeat_take_over(
     cx: &mut Context,
     url: &str,
@@ -73,7 +73,7 @@ pub(super) fn repeat_take_over(
     Ok(Outcome::Updated(true))
 }
 
-/// Stops waiting for a drone's data directory to bring files from an earlier epoch.
+/// Stops waiting for a drone to upload the unsaved files that it had from before the store was taken over.
 pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departure) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_LATE_HOMES {
         return Ok(());

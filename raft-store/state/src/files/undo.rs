@@ -39,7 +39,7 @@ pub struct DueUndo {
 
 #[ext(UndoReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the token under which a free key's files may be restored, by an operator or by a due undo.
+    /// Returns the fencing token with which an operator or a due undo may restore a free key's files.
     fn restoring_token(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<u64>, StateError> {
         let closed = self.files(key)?.filter(|record| !record.is_open);
         match closed.and_then(|record| record.checkpoints.paused_by(now_ms)) {
@@ -69,7 +69,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
-    /// Returns an undo's backend (unless swept) and its key's files record, or `None` if the undo is void.
+    /// Returns the undo's backend, if still recorded, and the key's files record. `None` if the undo is void.
     fn undo_subject(
         &self,
         key: &KeyConfig,
@@ -83,8 +83,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !has_ended(backend) && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The backend's record is gone, and its undo would be too if it had served. Format levels below 6
-            // leave such undos behind, but a key last opened at those levels has no version history.
+            // The backend's record is gone. Had it served, its undo would have been deleted, except below
+            // format level 6. So exclude keys last opened below 6, which have no version history.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
@@ -162,8 +162,8 @@ pub(crate) fn undo_for(
     Ok(save.map(|save| Undo { backend_id: backend_id.to_owned(), generation, save }))
 }
 
-/// Creates an undo for a backend that opened fully saved files, unless its template version had them last.
-/// `before` and `record` are the files record before and after the open.
+/// Creates an undo for a backend that opened fully saved files, unless the same template version was the last
+/// to use them. `before` and `record` are the files record before and after the open.
 pub(super) fn create_undo(
     cx: &mut Context,
     key: &KeyConfig,
@@ -195,14 +195,16 @@ pub(super) fn create_undo(
     put_undo(cx, key, &Undo { backend_id, generation: record.generation, save: head.id })
 }
 
-/// Returns the save of the key's undo, or `None` below the format level that protects that save.
+/// Returns the save that undoing the key's failed start would restore. Returns `None` at the older format
+/// levels, which do not keep that save from being deleted.
 pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option<SaveId>, StateError> {
     if cx.format_level < FORMAT_LEVEL_LASTING_UNDOS { Ok(None) } else { cx.view().undo_point(key) }
 }
 
 /// Stores a key's undo, and deletes some undos that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
-    // Check only a few undos from format level 6 on, where serving or restoring deletes nearly all of them.
+    // From format level 6 on, an undo is deleted once its backend serves or its save is restored. Few void
+    // ones remain, so check only a few.
     let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
     for (other, earlier) in cx.view().undos(&[], checked)? {

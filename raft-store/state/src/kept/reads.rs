@@ -11,7 +11,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.read(Table::KeyRules, &row_keys::pair(namespace, name))?.unwrap_or_default())
     }
 
-    /// Returns up to `limit` kept or suspended keys after the [`holdfast_tables::row_keys::pair`] `after`.
+    /// Returns up to `limit` kept or suspended keys. `after` is the row key of the previous page's last key.
     fn keys_with_rules(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
         let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
         rows.into_iter()
@@ -73,7 +73,7 @@ fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
     row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
 }
 
-/// Returns the end of a template's queue entries, excluding those that wait for its next version.
+/// Returns the row key at which a template's queued starts end, before those that await its next version.
 fn queue_end(view: &View<impl ReadState>, template: &str) -> Result<Vec<u8>, StateError> {
     let next = view.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
     Ok(row_keys::due_start(template, next, 0, &[]))

@@ -126,7 +126,7 @@ pub(crate) fn suspend(
     let may_have_urls = match held.map(KeyRecord::backend_id) {
         Some(Some(id)) => cx.view().known_backend(id)?.template.is_some(),
         Some(None) => false,
-        // Key URLs are not stored, so any free key may have one if the cluster has a template.
+        // Key URLs are not stored, so if any template exists, assume that a URL could start this free key.
         None => is_suspended && cx.view().template_counts()?.templates > 0,
     };
     if !may_have_urls && cx.view().key_rules(namespace, name)? == KeyRules::default() {
@@ -183,7 +183,8 @@ pub(crate) fn schedule_restart(
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let now_ms = cx.now_ms;
-    // Cap the template version at the current one: the start queue is read only up to it, not to a trial's.
+    // The key is queued under a template version. Cap that at the current version, since the start queue is
+    // not read up to a version that is on trial.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
         Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
             cx.view().template(template)?
@@ -191,7 +192,7 @@ pub(crate) fn schedule_restart(
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
-    // A key that is pinned to an older version must back off too, so record the current version for it.
+    // Record the back-off under the current version, or a key pinned to an older version would skip it.
     let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token > version_max {
         true => version_max,
         false => 0,

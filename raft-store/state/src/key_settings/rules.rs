@@ -135,7 +135,7 @@ fn delete_key_and_starts(
         Some(KeyHolder::Backend { id, .. }) => Some(id),
         None => None,
     };
-    // Check the limit up front, because a command must not be refused after it has written.
+    // Check the limit on suspended keys now, because a command must not be refused after it has written.
     let needs_rule = !is_last && !cx.view().key_rules(namespace, name)?.is_by_operator();
     if needs_rule && cx.view().template_counts()?.key_rules >= KEY_RULES_MAX {
         let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");

@@ -97,7 +97,7 @@ pub impl<R: ReadState> View<R> {
             ));
         }
         let machines_max = MACHINES_MAX - if is_controller(&machine) { 0 } else { MACHINES_RESERVED };
-        // Refuse a name that has access tokens: the joiner could pose as that drone, or revoke its token.
+        // Refuse a name that has access tokens: the new machine could pose as their owner, or revoke them.
         if tokens
             .iter()
             .any(|(digest, token)| machine.owns(token) || join.tokens.iter().any(|(_, new)| new == digest))

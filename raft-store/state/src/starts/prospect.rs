@@ -28,7 +28,7 @@ pub enum StartDecision {
 
 #[ext(StartReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the template, or refuses if it is missing, excludes the namespace, or the key URL is void.
+    /// Returns the template. Refuses a missing one, one that excludes the namespace, or an invalid key URL.
     fn template_for(
         &self,
         key: &KeyConfig,

@@ -14,7 +14,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 use holdfast_types::planted::{Bug, planted};
 
-/// Extra idle time for a trial's backend, since passing takes another heartbeat and a check by the leader.
+/// Extra idle time for a trial's backend: the trial passes only after a heartbeat and the leader's check.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Builds a spawn from the template, and acquires the key as for any other backend.
@@ -79,7 +79,7 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let outcome = acquire_for_backend(cx, &acquire, Some(from), cause)?;
-    // Postpone a kept key that its files block, except during a trial, whose version may be able to use them.
+    // Defer a kept key whose files this version may not use, unless a version on trial might use them.
     if matches!(outcome, Outcome::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()
@@ -104,8 +104,8 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     Ok(outcome)
 }
 
-/// Returns the candidate drones. Below format level 3, which has no ranks, omits the drone on which the key
-/// has just failed, if there is another.
+/// Returns the candidate drones. Below format level 3, placement ignores failed starts, so this omits the
+/// drone on which the key has just failed, if there is another.
 fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
     let mut candidates = candidates.clone();
     if cx.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {

@@ -20,7 +20,7 @@ backup, it begins afresh, even on a bare mount point, so mount the storage first
 
 pub(super) enum BackupRun<'a> {
     Started,
-    /// The run succeeded. `keep_ms` is how long the target keeps generations.
+    /// The run succeeded. `keep_ms` is how long the backup target keeps the saves of earlier runs.
     Succeeded {
         keep_ms: Option<u64>,
     },

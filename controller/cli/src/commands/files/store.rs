@@ -56,7 +56,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
         };
     };
     files.read_save(id).await.map_err(|error| match error {
-        // The store cannot tell a mistyped id from a save that it has lost.
+        // A mistyped id and a lost save both appear as damage, so word the error for both.
         FilesError::Damaged(why) => CliError::Failed(format!(
             "{url} has no readable save {id} of {key}: {}; `holdfast files history` lists its saves",
             clean(&why)

@@ -73,8 +73,8 @@ pub(crate) fn state_fields(
     ]
 }
 
-/// Formats a loss record. Every failover leaves one, since the lost drone cannot be asked about unsaved
-/// changes. Only a record from a store take-over suggests missing saves, so only that is called a loss.
+/// Formats a record of possibly lost changes. Every failover leaves one, since the lost drone cannot be
+/// asked. Only a record from a store take-over suggests missing saves, so only that is shown as a loss.
 fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
     let at = clock.time(loss.at_ms);
     let drone = &loss.drone;
@@ -100,7 +100,7 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
     fields(&lines)
 }
 
-/// Describes the unsaved changes that a restore or import discards. Both refuse a running backend.
+/// Describes the unsaved changes that a restore or import discards. Neither runs beside a live backend.
 pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     let key = key(&info.namespace, &info.name);
     let drone = clean(info.drone.as_deref().unwrap_or("its drone"));

@@ -66,7 +66,7 @@ fn note(acme: &AcmeStatus, host: &str) -> String {
     if let Some(wildcard) = holdfast_tls::wildcard_of(host).filter(|it| acme.names.contains(it)) {
         return format!("it uses the certificate of {wildcard}");
     }
-    // Suggest a CNAME only if the cluster has one domain. With several, the current one is not known here.
+    // Suggest a CNAME only if the cluster has one domain: this code cannot tell which of several is current.
     let targets = Vec::from_iter(acme.names.iter().filter(|name| !name.starts_with('*')));
     let alias = match targets[..] {
         [target] => format!("`{host}. CNAME {target}.`, or "),

@@ -50,7 +50,7 @@ pub(super) async fn run(
         here.start().await?;
         let added = (|| retry_if_changing(&client, || client.set_member(&change)))
             .retry(every(POLL, Duration::from_millis(client.options().deadline_ms)))
-            // Retry: a controller that has requested its own admission briefly closes its peer port.
+            // Retry, since a joining controller briefly closes its peer port after asking to be admitted.
             .when(|error| error.kind() == Some(ApiErrorKind::InvalidRequest))
             .await?;
         wait_for_vote(&client, &change, added.id, Instant::now() + VOTE_TIMEOUT).await.map(|()| added.id)

@@ -1,4 +1,4 @@
-//! The journal in which the first machine records an unfinished restore, so that a rerun resumes it.
+//! The journal of an unfinished restore, kept on the machine that began it, so that a rerun resumes it.
 
 use crate::common::CliError;
 use crate::machine::layout::{Layout, RESTORE_JOURNAL};

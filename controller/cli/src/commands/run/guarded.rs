@@ -47,7 +47,7 @@ fn inheritable(stream: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Arms the guard, then sends it each latest update. Runs as a task, so a stuck guard blocks nothing.
+/// Sends the guard its `arm` message and then the updates. Run it as a task, since the guard may be stuck.
 async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<Update>) -> io::Result<()> {
     input.write_all(&arm).await?;
     while updates.changed().await.is_ok() {
@@ -60,7 +60,7 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
 /// A guard that is started early, while the key is being acquired. It exits if this is dropped unarmed.
 pub(super) struct UnarmedGuard {
     guard: Child,
-    /// The guard's descriptors for this program's standard input and output.
+    /// The descriptor numbers under which the guard has inherited this program's stdin and stdout.
     pub(super) streams: [RawFd; 2],
 }
 
@@ -76,7 +76,7 @@ impl UnarmedGuard {
         Ok(Self { guard: command.spawn()?, streams: passed.each_ref().map(AsRawFd::as_raw_fd) })
     }
 
-    /// Returns this guard, or a new one if it was killed during the wait for the key.
+    /// Returns this guard, or spawns a new one if this guard was killed during the wait for the key.
     pub(super) fn or_new(mut self, name: &str) -> io::Result<Self> {
         if self.guard.try_wait()?.is_some() { Self::start(name) } else { Ok(self) }
     }
@@ -90,7 +90,8 @@ impl Guarded {
         // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
         prctl::set_child_subreaper(true)?;
         let arm_line = line(arm)?;
-        // Raise the priority of this thread, which renews the lease, but only after forking the guard.
+        // Raise the priority of this thread above the command's, since this thread renews the lease. The
+        // guard must have been forked by now.
         precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));
@@ -124,7 +125,8 @@ impl Guarded {
 
     fn watch_main(&mut self, pid: i32) {
         self.main_pid = Some(pid);
-        // A missing pidfd is harmless: at worst, a stopped guard keeps the key held until the deadline.
+        // The pidfd is optional. Without it the command's exit goes unseen only if the guard is suspended,
+        // and the key then stays held until its deadline.
         let handle = processes::handle(pid).ok().flatten();
         // SAFETY: an `OwnedFd` stays the same open descriptor until it is dropped.
         let watched = handle.map(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) });
@@ -153,7 +155,7 @@ impl Guarded {
     }
 
     /// Kills the command's remaining processes after its guard has exited or stopped reporting, and waits for
-    /// them. Returns the main process's exit status, if the guard died before it could see that.
+    /// them. Returns the main process's exit status, if the guard died without collecting it.
     pub(super) async fn kill_leftovers(&mut self) -> Option<ExitStatus> {
         self.kill();
         let _ = self.guard.wait().await;

@@ -51,7 +51,7 @@ async fn name_holders(client: &Client, namespace: &str, name: &str, out: &Out) -
     let mut named_token = None;
     loop {
         if let Ok(info) = client.get_key(name, namespace).await
-            // Skip a very recent holder: it may be this program, still awaiting its response.
+            // Skip a very recent holder: it may be this program, whose acquire call has not returned yet.
             && let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms)
             && Duration::from_millis(now_ms.saturating_sub(info.acquired_at)) >= CHECK_WAIT_AFTER
             && named_token.replace(info.token) != Some(info.token)

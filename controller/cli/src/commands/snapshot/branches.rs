@@ -1,11 +1,11 @@
-//! Links controller states by ancestry, and shows the states that have diverged.
+//! Works out which backups of the controllers descend from which, and shows those that have diverged.
 
 use crate::common::format::time;
 use crate::common::{Cell, table};
 use holdfast_api::lineage::{KnownState, StoreClaim, link_by_claims};
 use holdfast_backup::Summary;
 
-/// Returns the states in the same order, with their ancestry inferred from a backup's ownership `claims`.
+/// Returns the backed-up states in the same order, with ancestry inferred from a store's ownership `claims`.
 pub(crate) fn linked<'a>(
     states: impl Iterator<Item = &'a Summary>,
     claims: &[StoreClaim],

@@ -1,4 +1,4 @@
-//! `holdfast snapshot fetch`: gets a backup of the controllers out of the target of `holdfast files backup`.
+//! `holdfast snapshot fetch`: downloads a backup of the controllers that `holdfast files backup` has stored.
 
 use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};

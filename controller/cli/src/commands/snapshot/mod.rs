@@ -152,7 +152,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the longest ttl that this machine has recorded, if it owns `data_dir`. A backup's may be stale.
+/// Returns the cluster's longest ttl as recorded on this machine, if `data_dir` is in the machine's data
+/// directory. The value in a backup may be stale.
 fn known_max_ttl(data_dir: &Path) -> Option<String> {
     let parent = std::path::absolute(data_dir).ok()?.parent()?.to_owned();
     let places = [None, parent.parent().map(Path::to_owned)].into_iter();
@@ -364,7 +365,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // Only a format 0 data directory can be restored. Its ttl could not be raised, so skip `--quarantine`.
+    // A directory as the source must be of format 0, whose ttl was fixed, so `--quarantine` is not needed.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }

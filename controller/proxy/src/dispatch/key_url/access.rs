@@ -22,7 +22,8 @@ const SWITCH: &str = "holdfast-switch";
 /// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Forward the request, from any origin: its token is in the query or a header, where no browser adds it.
+    /// Forward the request from any origin. Its token is in the query or a header, so it is not a cookie that
+    /// the browser added by itself.
     Bearer,
     /// Forward the request, whose token is in the login cookie.
     Cookie,
@@ -103,7 +104,7 @@ impl Access {
         Question { verb, host: &self.host_name, token }.to_string()
     }
 
-    /// Returns the URL without the token. It is absolute, since the path `//example.com` names a host.
+    /// Returns the URL without the token. It is absolute, since a path like `//example.com` names a host.
     pub(crate) fn clean_url(&self) -> String {
         format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
     }

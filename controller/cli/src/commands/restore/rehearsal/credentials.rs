@@ -9,7 +9,7 @@ use crate::machine::renew;
 use crate::machine::settings_files::variables;
 use std::path::Path;
 
-/// Records credential problems in `verdict`. `state` is a backup that has the machine's admin token.
+/// Records in `verdict` which of this machine's credentials would fail after restoring the backup `state`.
 pub(super) fn check(
     here: &ThisMachine,
     state: &Path,

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::LazyLock;
 use utoipa::PartialSchema;
 
-/// Maps each field of the top level, of `executable` and of its limits to the path of its table.
+/// Maps the name of a template's field to the table in which it belongs, such as `executable`.
 static USUAL_TABLES: LazyLock<BTreeMap<String, &str>> = LazyLock::new(|| {
     let schemas = [
         (json!(ProcessExecutable::schema()), "executable"),
