@@ -37,13 +37,11 @@ pub struct Failure {
     /// Overrides the default HTTP status of `kind`, for example with 405 or 413.
     pub status: Option<StatusCode>,
     pub message: String,
-    /// Overrides [`RETRY_AFTER_S`].
     pub retry_after_s: Option<u64>,
     /// Set if a key's files are unavailable. The response then has the code [`FILES_UNAVAILABLE`].
     pub files: Option<Outage>,
 }
 
-/// How long a key's files are expected to be unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outage {
     /// The outage lasts until a save finishes or a lease expires, so a request can wait it out.

@@ -12,12 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Each lane's memory for pending proposals. A proposal is copied up to three times, so use may be fourfold.
+/// Each lane's memory for pending proposals. Actual use may be fourfold, as each is copied up to three times.
 const MEMORY_KIB: [u32; 5] = [32 << 10, 8 << 10, 32 << 10, 8 << 10, 48 << 10];
 
 type Leader = watch::Receiver<Option<LeaderInfo>>;
 
-/// Tracks and bounds a replica's pending proposals.
 pub struct InFlight {
     memory: Budget,
     /// Counts pending proposals: each holds one clone of this `Arc`.
@@ -88,7 +87,7 @@ impl Admitted<'_> {
         let began = tokio::time::Instant::now();
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
         let taken = async {
-            // Do not throttle proposals of one batch: it was throttled as a whole, and a wait would split it.
+            // Do not throttle a batch's proposals: it was throttled as a whole, and a wait would split it.
             if from == to && self.lane == Lane::Requests && !is_gathering() {
                 self.pace.begin().await;
             }
@@ -109,8 +108,9 @@ pub async fn replaced(mut leader: Leader, id: u64) {
     let _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != id)).await;
 }
 
-/// Runs a forwarded request to completion, holding its slot even if the caller is cancelled, since the leader
-/// still has the proposal. `replaced` frees the slot early, so that a silent leader blocks no successor.
+/// Runs a forwarded request to completion. Holds its slot even if the caller is cancelled, since the leader
+/// still has the proposal. Frees the slot early once that leader is `replaced`, so that requests to a silent
+/// leader do not block those to the next.
 pub async fn forward<T: Send + 'static>(
     slot: Slot,
     replaced: impl Future<Output = ()> + Send + 'static,

@@ -65,7 +65,7 @@ pub enum FindingKind {
     SeparateFilesStores,
     TwoVoters,
     VersionOnTrial,
-    // Findings about the built-in store. The last only informs, and the others make the cluster unhealthy.
+    // Findings about the built-in store. `FilesCopies` only informs; the others make the cluster unhealthy.
     FilesSavesLost,
     FilesCopyFailing,
     FilesCopyBehind,
@@ -76,11 +76,11 @@ pub enum FindingKind {
     // These kinds only inform.
     AlarmsOverdue,
     FilesHomeGone,
-    // Findings about backups. The last only informs, and the others make the cluster unhealthy.
+    // Findings about backups. `BackupAge` only informs, and the others make the cluster unhealthy.
     BackupFailed,
     BackupOverdue,
     BackupAge,
-    // Findings about requests that proxies fail to deliver. The last only informs.
+    // Findings about requests that proxies fail to deliver. `KeyVisitsFailing` only informs.
     VisitsFailing,
     DroneUnreachable,
     KeyVisitsFailing,

@@ -22,7 +22,7 @@ fn unknown<'a>(mut command: &Command, arguments: &'a str) -> Option<&'a str> {
         } else if let Some(inner) = command.find_subcommand(word) {
             command = inner;
         } else if command.has_subcommands() {
-            // Anything else is a placeholder or a list of choices.
+            // Report only a word that looks like a command, and not a placeholder or a list of choices.
             return word.chars().all(|c| c.is_ascii_lowercase() || c == '-').then_some(word);
         }
     }
@@ -52,7 +52,7 @@ fn the_documents_name_only_commands_and_flags_that_exist() {
     let mut checked = 0;
     for page in pages {
         let text = fs::read_to_string(&page).unwrap().replace("\\\n", " ");
-        // Three backquotes begin and end code as one does.
+        // Splitting at single backquotes also finds fenced code, since a fence has an odd number of them.
         for code in text.split('`').skip(1).step_by(2).flat_map(str::lines) {
             let code = code.trim_start_matches([' ', '$']);
             if let Some(arguments) = code.strip_prefix("holdfast ") {

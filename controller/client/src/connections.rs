@@ -31,12 +31,12 @@ pub(crate) struct Patience(usize);
 impl Patience {
     pub(crate) const MAX: Self = Self(FACTORS.len() - 1);
 
-    /// Returns the highest level whose connect timeout is at most `limit`, or else the first.
+    /// Returns the highest timeout level whose connect timeout is at most `limit`, or else the lowest level.
     pub(crate) fn within(limit: Duration) -> Self {
         Self(FACTORS.iter().rposition(|factor| CONNECT_TIMEOUT * *factor <= limit).unwrap_or(0))
     }
 
-    /// Returns the lowest level whose connect timeout is at least `limit`, or else the last.
+    /// Returns the lowest timeout level whose connect timeout is at least `limit`, or else the highest level.
     pub(crate) fn covering(limit: Duration) -> Self {
         FACTORS.iter().position(|factor| CONNECT_TIMEOUT * *factor >= limit).map_or(Self::MAX, Self)
     }

@@ -144,7 +144,8 @@ impl Scrubber<'_> {
         else {
             return Ok(true);
         };
-        // Ask all replicas, so that a truncated object gets no checksum while an absent replica has it whole.
+        // Require an answer from every replica. Otherwise a truncated object could get a checksum while an
+        // absent replica has it whole.
         let bytes = match self.completer.fetching.find(folder, name, None, MissingOn::All).await? {
             Some(theirs) if theirs.integrity > mine.integrity => theirs.bytes,
             _ if mine.integrity == Integrity::Unknown => mine.bytes.into(),

@@ -34,7 +34,7 @@ pub(crate) fn closable(task: impl Future<Output = ()>) -> impl Future<Output = (
     SERVED.scope(RefCell::default(), select(Box::pin(task), poll_fn(poll_closed)).map(drop))
 }
 
-/// Ties the current task to a token's revocation signal, or unties it with `None`.
+/// Makes the current task abort when `holder`'s token is revoked. `None` removes that link.
 pub(crate) fn serve(holder: Option<Arc<Holder>>) {
     let served = holder
         .map(|holder| ServedHolder { closed: Box::pin(holder.closed.clone().cancelled_owned()), holder });

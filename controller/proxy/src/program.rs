@@ -17,7 +17,6 @@ const FAILED: u8 = 1;
 /// The open files limit to assume if it cannot be read.
 const OPEN_FILES_DEFAULT: u64 = 1024;
 
-/// Runs `holdfast-proxy` in this process, and returns its exit code.
 pub fn run_program() -> ExitCode {
     // Take the listener first, so that invalid settings do not leave an unserved port open. SAFETY: this is
     // the only call, and a process runs the program once.

@@ -9,8 +9,8 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 
-/// The number of tasks run between polls for IO and timers. Tokio's default of 61 splits a busy worker's
-/// batches, while a much higher value would let one fast download delay other connections.
+/// The number of tasks run between polls for IO and timers. Tokio's default of 61 interrupts a busy worker
+/// too often, while a much higher value would let one fast download delay other connections.
 const EVENT_INTERVAL: u32 = 256;
 
 /// Returns the number of workers: as many as Tokio would start.

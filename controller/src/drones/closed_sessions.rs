@@ -7,7 +7,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long a closed session is remembered.
 const KEPT: Duration = Duration::from_secs(15);
 
 /// The time at which each drone's session closed, by drone id.
@@ -20,7 +19,7 @@ impl ClosedSessions {
             match effect {
                 Wakeup::SessionClosed { drone_id } => {
                     let mut closed = self.0.lock();
-                    // Prune only before the table grows, to avoid a scan per drone when a whole fleet leaves.
+                    // Prune only when the map is full, to avoid a scan per drone when a whole fleet leaves.
                     if closed.len() == closed.capacity() {
                         closed.retain(|_, since| since.elapsed() < KEPT);
                     }

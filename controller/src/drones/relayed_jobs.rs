@@ -58,7 +58,7 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// Safe to resend: a job that replaces files has a lock's token, under which only one save commits.
+    /// File jobs are safe to resend: one that replaces files has a lock's token, which commits only one save.
     fn is_repeatable(&self) -> bool {
         true
     }
@@ -73,7 +73,7 @@ impl DroneJob for ExecQuery {
         SessionRequest::Exec(self, to)
     }
 
-    /// Exec queries are never resent: a start would run the command twice, and clients retry the others.
+    /// Exec queries are never resent: a command could start twice, and clients retry all other queries.
     fn is_repeatable(&self) -> bool {
         false
     }
@@ -94,7 +94,7 @@ impl DroneJob for CodeJob {
     }
 }
 
-/// A job with its destination. Controllers exchange it, and its result, as JSON or in [`bulk`].
+/// A job with its destination. Controllers exchange it and its result as JSON or in the [`bulk`] format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RelayedJob<J = FilesJob> {
     /// Identifies the drone across sessions. Only the sender needs it.
@@ -213,7 +213,7 @@ impl<J: DroneJob> RelayedJob<J> {
     }
 }
 
-/// Serves drone jobs and connectivity checks relayed by other controllers. `waits` serves their lock waits.
+/// Serves the drone jobs, connectivity checks and (through `waits`) lock waits that other controllers relay.
 pub fn serve(
     store: &Store,
     sessions: LiveSessions,

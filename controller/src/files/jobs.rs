@@ -20,7 +20,7 @@ use tokio::time::Instant;
 pub const JOBS_DEADLINE: Duration = Duration::from_secs(15);
 /// How long a drone may take before the job is given to another, if there is one.
 const DRONE_DEADLINE: Duration = Duration::from_secs(6);
-/// Timeout of a fork, both per drone and in total. A fork copies every object.
+/// Timeout of copying one key's files to another, both per drone and in total. It copies every object.
 const FORK_DEADLINE: Duration = Duration::from_millis(SAVE_TIMEOUT_MS_MAX);
 /// Maximum drones tried per request. If that many fail, the store is at fault.
 const DRONES_MAX: usize = 3;
@@ -41,7 +41,7 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            // Prefer the newest save format: a store that was taken over may have saves not on record.
+            // Prefer drones with the newest save format: a taken-over store may have unrecorded saves.
             let format = Reverse(drone.scheduling().condition.files_format());
             (
                 app.closed_sessions.contains(*id),

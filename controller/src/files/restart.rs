@@ -30,7 +30,6 @@ const STOP_DEADLINE: Duration = Duration::from_secs(300);
 const STOP_POLL: Duration = Duration::from_millis(50);
 const RENEW_INTERVAL: Duration = Duration::from_millis(RESTORE_PAUSE_MS / 5);
 
-/// The next step in stopping a key for a restore.
 enum StopStep {
     Terminate(String),
     Wait,
@@ -122,7 +121,7 @@ async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
-/// Runs [`stop`], but aborts if the caller hangs up, since an unused lock would keep the key down.
+/// Runs [`stop`], but aborts if the caller hangs up, or the key would be locked for nobody and stay down.
 async fn stop_for_caller(
     app: &App,
     caller: &Caller,

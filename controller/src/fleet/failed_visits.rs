@@ -54,7 +54,7 @@ pub enum KeyFault {
     Unplaced,
     /// The drone cannot run the key's program, for example because it is missing.
     NotRun,
-    /// The program never becomes ready.
+    /// The key's program starts, but never becomes ready.
     NotReady,
     /// The program became ready, but then crashed, hung or became unreachable.
     NotServing,

@@ -19,13 +19,13 @@ use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unprov
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Consecutive failures after which a key is reported.
+/// How many failures in a row make the health check report a key.
 const FAILURES_MIN: u32 = 3;
 /// A key that should be kept running counts as down once its start is overdue by this long.
 const FREE_MS_MAX: u64 = 10_000;
 /// Like [`FREE_MS_MAX`], for a key started by its alarm. Longer, since many alarms can be due at once.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
-/// An alarm that stays due for longer gets a note. It is no problem: its backend may still be working.
+/// An alarm that stays due for longer gets a note rather than a problem, as its backend may still be working.
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key counts as down once its backend has been starting or terminating for this long.
 const CHANGING_MS_MAX: u64 = 60_000;
@@ -34,7 +34,7 @@ const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Maximum running backends whose versions are checked, split evenly among the drones.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
-/// Maximum kept-running keys checked. Only keys with due alarms can take the count past [`KEY_RULES_MAX`].
+/// The most kept keys that are checked. It exceeds [`KEY_RULES_MAX`], since due alarms keep keys too.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ pub struct Fleet {
     pub filled_stores: Vec<String>,
     /// The names of drones that are late uploading their unsaved files after this cluster took a store over.
     pub late_drones: Vec<String>,
-    /// Number of data directories whose unsaved files a store take-over awaits, but that no drone has.
+    /// How many data directories that no drone uses any more have unsaved files that a take-over awaits.
     pub replaced_homes: usize,
     /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
@@ -95,7 +95,7 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
     pub needs_isolation: bool,
     pub code_store: Option<String>,
-    /// Whether taking over the store for files rolled it back to before the template's code was uploaded.
+    /// Whether the template's code was lost, because a take-over rolled the store back to before its upload.
     pub has_lost_code: bool,
     pub kind: Option<BackendKind>,
 }
@@ -357,7 +357,7 @@ impl Fleet {
                 let changed_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
                 last.never_ready() >= FAILURES_MIN || age_ms(changed_at_ms) > CHANGING_MS_MAX
             }
-            // A program holds the key as a lock.
+            // The key is not down, because a program holds it as a lock.
             (None, _) => false,
         }
     }

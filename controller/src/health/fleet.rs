@@ -310,7 +310,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     )
 }
 
-/// Notes that a pool's drones use different stores. That is no problem, since a move needs both.
+/// Notes that a pool's drones use different stores. This only informs, since moving files needs both stores.
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {

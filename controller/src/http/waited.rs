@@ -6,7 +6,8 @@ use axum::http::request::Parts;
 use holdfast_api::http::WAITED_HEADER;
 use holdfast_api::limits::{WAIT_MS_MAX, WAIT_SLICE_MS};
 
-/// The header [`WAITED_HEADER`], in milliseconds. A client that sends it retries if an attempt ends early.
+/// The header [`WAITED_HEADER`]: how many milliseconds the client has waited in earlier attempts. A client
+/// that sends it retries if an attempt ends early.
 #[derive(Debug, Clone, Copy)]
 pub struct Waited(pub Option<u64>);
 

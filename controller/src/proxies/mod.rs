@@ -36,7 +36,7 @@ pub enum Client {
     DnsServer,
 }
 
-/// Serves the socket of a proxy or a DNS server. The limit on `early_bytes` ends with its handshake.
+/// Serves the socket of a proxy or a DNS server. `early_bytes` limits what is read until its handshake.
 pub async fn serve(app: App, client: Client, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
     let span = match &client {
         Client::Proxy(origin) => tracing::error_span!("proxy", cluster = origin.cluster, name = Empty),

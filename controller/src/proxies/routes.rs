@@ -1,7 +1,7 @@
 //! Resolves a connection token to a route.
 //!
-//! A `null` must be final, because Plane's proxy caches it forever. So a lookup waits as long as its result
-//! can change. One linearizable read is enough, since this replica's later states are all newer.
+//! A `null` route must be final, because Plane's proxy caches it forever. So a lookup waits as long as its
+//! result can change. One linearizable read is enough, since this replica's later states are all newer.
 
 use super::asking_proxy::AskingProxy;
 use crate::app::App;
@@ -49,7 +49,8 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
-                // Keep the route off other subdomains only with access tokens, which make namespaces tenants.
+                // Refuse the route on other subdomains only if the cluster uses access tokens. Without them,
+                // namespaces are not separate tenants.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
                 return Ok(Ok(route));
             }

@@ -46,7 +46,7 @@ use tokio::sync::broadcast::{self, error::RecvError};
 const LOOKUPS_MAX: usize = ROUTES_AWAITED_MAX;
 /// Maximum responses sent for one token that was requested repeatedly during its lookup.
 const ANSWERS_PER_LOOKUP_MAX: usize = 64;
-/// Maximum keep-alives of locally unknown backends that wait for a linearizable read.
+/// Maximum keep-alives that wait for a linearizable read because this replica does not know their backend.
 const UNKNOWN_KEEP_ALIVES_MAX: usize = 1024;
 /// Maximum queued certificate requests. A proxy normally sends one at a time.
 const CERTIFICATE_REQUESTS_MAX: usize = 16;
@@ -78,7 +78,6 @@ pub struct ProxySession {
     has_refused_lookup: bool,
     /// Whether the proxy has asked about a key URL, and so understands `BackendEnding`.
     serves_key_urls: bool,
-    /// Number of keep-alives that wait for a linearizable read.
     unknown_keep_alives: usize,
     certificate_requests: VecDeque<CertManagerRequest>,
     is_certificate_in_flight: bool,
@@ -94,7 +93,7 @@ struct Lookup {
     requests: usize,
     /// The last reason sent to the proxy for why this route lookup is still waiting.
     reason: Option<NoRoute>,
-    /// A key URL's slot in `host_shares`.
+    /// For a key URL, this lookup's slot in the per-host limit `host_shares`.
     _share: Option<Share>,
 }
 
@@ -186,7 +185,8 @@ impl ProxySession {
         // Ignore other clusters' backends, whose networks may use the same addresses.
         let own = backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster));
         if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
-            // Of two backends at one address, drop the older only if its drone is gone, to prevent hijacking.
+            // If two backends have one address, drop the older one's route only if its drone is gone.
+            // Otherwise a drone could hijack the address.
             let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
             if self.app.closed_sessions.contains(older.drone_id)
                 || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS
@@ -253,7 +253,7 @@ impl ProxySession {
             Liveness::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
             Liveness::Lives { has_idle_limit: false } => {}
             Liveness::Ended => self.remove(backend),
-            // Catch up before removing an unknown backend, since this replica may lag.
+            // This replica may lag, so catch up before reporting an unknown backend as removed.
             Liveness::Unknown if self.unknown_keep_alives < UNKNOWN_KEEP_ALIVES_MAX => {
                 self.unknown_keep_alives += 1;
                 let app = self.app.clone();
@@ -282,7 +282,7 @@ impl ProxySession {
 
     fn cannot_hold(&mut self) -> NoRoute {
         self.warn_withheld("cannot hold responses; use Holdfast's proxy, or `save: interval`");
-        // This reason yields a 503, so that the client may try another proxy.
+        // This refusal makes the proxy respond with 503, so that the client may try another proxy.
         NoRoute::FilesUnavailable
     }
 
@@ -381,7 +381,7 @@ impl ProxySession {
                 {
                     let verb = Question::parse(&token).map(|question| question.verb);
                     if verb == Some(Verb::Start) {
-                        // The proxy asks again until the key expires and gets another backend.
+                        // The proxy waits, and asks again until the key has another backend.
                         self.send_wait_reason(&token, NoRoute::Ending);
                         self.lookups.remove(&token);
                         self.remove(found.backend_id.clone());

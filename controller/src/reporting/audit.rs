@@ -65,7 +65,7 @@ pub struct AuditLog(Option<Arc<Writer>>);
 
 #[derive(Debug)]
 struct Writer {
-    /// Dropped first, so that the thread ends after the last line.
+    /// The queue of lines to write. It is dropped first, so that the writer thread ends after the last line.
     lines: SyncSender<String>,
     _end: ThreadEnd,
 }
@@ -73,7 +73,7 @@ struct Writer {
 /// Waits on drop for the writer thread to end, with a timeout in case the file blocks.
 #[derive(Debug)]
 struct ThreadEnd {
-    /// Disconnects when the thread ends. Nothing is ever sent.
+    /// Disconnects when the writer thread ends. Nothing is ever sent on it.
     ended: Mutex<Receiver<()>>,
     wait_max: Duration,
 }

@@ -16,7 +16,7 @@ pub struct SeenLeaders(Arc<Mutex<LeaderHistory>>);
 #[derive(Debug)]
 struct LeaderHistory {
     since: Instant,
-    /// When a leader was last heard from, while none is known.
+    /// While there is no known leader, the time at which the last one was heard from.
     leaderless: Option<Instant>,
     /// The changes of leader, oldest first.
     changes: VecDeque<Change>,
@@ -75,7 +75,7 @@ impl SeenLeaders {
         }
     }
 
-    /// Returns the changes, newest first. The caller fills in `pauses`.
+    /// Returns the changes of leader, newest first. The caller adds the periods in which writes paused.
     pub fn shown(&self) -> LeaderChanges {
         let now = Instant::now();
         let seen = self.0.lock();

@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 /// Derives the proxy secret of the backend with `fencing_token`. `None` until the cluster is formed.
 pub fn of<R: ReadState>(view: &View<R>, fencing_token: u64) -> Result<Option<String>, StateError> {
     Ok(view.cluster()?.map(|cluster| {
-        // All inputs have the same length, so none is an extension of another.
+        // A plain hash is safe from length extension here, since all inputs have the same length.
         let hash = Sha256::new().chain_update("proxy secret").chain_update(cluster.token_secret);
         hex::encode(hash.chain_update(fencing_token.to_be_bytes()).finalize())
     }))

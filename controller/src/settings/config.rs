@@ -25,8 +25,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 const CONFIG_VARIABLE: &str = "HOLDFAST_CONTROLLER_CONFIG";
-/// A file that marks a data directory first used with `--auth owner`, which then stays its default. Without
-/// it the default is `none`, since other users may depend on an older controller.
+/// A file that marks a data directory as first used with `--auth owner`, which then stays the default.
+/// Without the file the default is `none`, since other users may depend on an older controller.
 pub const OWNER_MARK: &str = "auth-owner";
 /// Allowed election timeouts. With a shorter one, a slow disk would look like a dead leader.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=60_000;
@@ -226,9 +226,9 @@ impl AuthMode {
 /// The access mode of `/ctrl`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
-    /// Anyone may use it, without authentication.
+    /// Anyone may use `/ctrl`, without authentication.
     Open,
-    /// The user who runs the controller, as [`holdfast_sockets::is_from_owner`] decides.
+    /// Only the user who runs the controller has access, as [`holdfast_sockets::is_from_owner`] decides.
     Owner,
     /// An HTTP service at this URL is asked about each request.
     Forward(Url),
@@ -309,7 +309,6 @@ fn origin_url(text: &str) -> Result<Url, FieldError> {
     url.ok_or_else(|| FieldError::new("allowed-origin", format!("must be http://HOST:PORT, got {text:?}")))
 }
 
-/// The validated settings of a controller.
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub store: StoreConfig,
@@ -339,7 +338,7 @@ pub struct Settings {
     pub protects_metrics: bool,
     /// The file for the audit log. Without it, audit lines go to the regular log.
     pub audit_log: Option<PathBuf>,
-    /// Per-client limit on each of concurrent connects, status streams and watches.
+    /// Each client's limit on concurrent connects, and separately on status streams and on watches.
     pub connects_per_client: usize,
 }
 

@@ -11,7 +11,7 @@ use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View};
 use std::time::Duration;
 
-/// Maximum skew between a follower's and the leader's wall clocks. The log's offset is accurate to 1 s.
+/// Maximum skew between a follower's and the leader's wall clocks. The leader's is known only to within 1 s.
 const SKEW_MS_MAX: u64 = 2_000;
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -37,8 +37,8 @@ pub fn shown_alarm<R: ReadState>(
     }))
 }
 
-/// Converts an alarm's `time` to Unix milliseconds. A follower whose clock differs from the leader's refuses
-/// relative times. `point` must be a linearizable read, so that its time is current.
+/// Converts an alarm's `time` to Unix milliseconds. Fails for a relative time if this follower's clock
+/// differs from the leader's. `point` must be a linearizable read, so that its time is current.
 pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
     let own = WallTime::now();
     let at_ms = time.resolve(own.wall_ms())?;
@@ -55,7 +55,7 @@ pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Fa
     Ok(at_ms)
 }
 
-/// Rings one batch of due alarms, and waits until it is applied here. If none is due, it reads one row.
+/// Rings one batch of due alarms, and waits until that is applied here. Costs one row's read if none is due.
 pub async fn ring(app: &App) {
     let ring = async {
         let wall_ms = WallTime::now().wall_ms();

@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
-/// Maximum ended alarms awaiting a save that one scan examines. The next scan continues after them.
+/// How many ended alarms that await a save one scan examines at most. The next scan continues after them.
 const EXAMINED_MAX: usize = 4096;
 const PROPOSALS_MAX: usize = 64;
-/// Delay between an alarm's end and requesting a save. A one-off job exits meanwhile, which saves anyway.
+/// Delay between an alarm's end and requesting a save. A one-off job exits meanwhile, which causes a save.
 const SAVE_DELAY_MS: u64 = 1_000;
-/// Maximum saves awaited at a time.
+/// Maximum number of keys whose files are being saved at once, to finish their alarms.
 const SAVES_MAX: usize = 1024;
 const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 

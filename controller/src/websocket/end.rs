@@ -15,7 +15,6 @@ pub enum End {
 }
 
 impl End {
-    /// Closes the session and tells the peer to connect to another controller.
     pub fn try_other_controller(reason: impl Display) -> Self {
         Self::Close { code: CLOSE_GO_ELSEWHERE, reason: reason.to_string() }
     }

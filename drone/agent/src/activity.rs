@@ -77,7 +77,7 @@ struct Watched {
     /// The last busy or idle notice sent, with the id of the first message that carried it.
     said: Option<(i64, Notice)>,
     sent: Option<Sent>,
-    /// When to resend the idle time at a controller's request, after a fresh poll.
+    /// When a controller has asked to get the idle time again. It is sent after a fresh poll.
     ask_at_ms: Option<i64>,
 }
 
@@ -144,8 +144,8 @@ impl Tracker {
             watched.polled_at_ms = now_ms;
             let was_open = std::mem::replace(&mut watched.open, seen.open) > 0;
             let active_ms = match seen.closed_ago_ms {
-                // A connection may have closed at any time since the previous poll, or been missed by a
-                // failed one. Assume the latest time.
+                // Count the backend as active until now: a connection may have closed at any time since the
+                // previous poll, or been missed by a failed poll.
                 _ if seen.open > 0 || was_open || was_unseen => Some(now_ms),
                 // Ignore connections from before the first poll: readiness probes or the port's last user.
                 Some(ago_ms) => {

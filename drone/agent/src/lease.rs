@@ -40,7 +40,6 @@ pub const RENEW_RETRY_MS_MAX: i64 = 2_000;
 /// Renewals that are due within this time are batched with one that is due now.
 pub const RENEW_COALESCE_MS: i64 = 20;
 
-/// An action that the caller must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
     /// Ask the controllers to renew, with the time given to [`LeaseKeeper::due`] as `local_time`.
@@ -65,7 +64,7 @@ pub enum Renewal {
     Extended,
     /// The response is stale or a duplicate, and is ignored.
     NotLater,
-    /// The backend is unknown here, ending, or past `soft_terminate_at`.
+    /// The backend is unknown here, is ending, or is past `soft_terminate_at`, so the renewal is ignored.
     TooLate,
     /// The deadlines are out of order, or do not derive from a request of this drone.
     Malformed,
@@ -98,7 +97,7 @@ struct Lease {
     ask_at: i64,
     /// The `local_time` of the first and the last renewal request since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// `asked` for the previous deadlines, since responses to retries may arrive after the accepted one.
+    /// The value of `asked` for the previous deadlines, kept to recognise late responses to their retries.
     answered: Option<(i64, i64)>,
 }
 
@@ -136,12 +135,13 @@ pub struct LeaseKeeper {
 #[derive(Debug, Default)]
 struct Round {
     backends: BTreeSet<String>,
-    /// The earliest start of the next renewal round, since after a restart many keys become due one by one.
+    /// The earliest start of the next renewal round. Without it, keys that become due one by one after a
+    /// restart would each start a round.
     next_from: Option<i64>,
 }
 
 impl LeaseKeeper {
-    /// Starts tracking a backend's lease, or returns false if it has one. `own` is the key's own timing.
+    /// Starts tracking a backend's lease, or returns false if it has one. `own` is set for a custom ttl.
     pub fn acquired(
         &mut self,
         backend: &str,
@@ -204,7 +204,7 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // The request went out early, with other keys. Retry at this key's own time, when it may succeed.
+            // The request went out early, in a batch. Retry when this key is due, when it may succeed.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -243,7 +243,6 @@ impl LeaseKeeper {
         }
     }
 
-    /// Forgets the lease of a backend that is gone.
     pub fn ended(&mut self, backend: &str) {
         if let Some(lease) = self.leases.remove(backend)
             && let Some(round) = self.rounds.get_mut(&lease.own_ttl_ms)
@@ -314,7 +313,7 @@ impl LeaseKeeper {
         duties
     }
 
-    /// Starts a renewal round for each ttl with a newly due key, unless before `next_from`. Returns the ttls.
+    /// Starts a renewal round for each ttl with a newly due key and no recent round. Returns those ttls.
     fn begin_rounds(&mut self, now_ms: i64) -> BTreeSet<Option<u64>> {
         let mut begun = BTreeSet::new();
         let due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
@@ -329,7 +328,8 @@ impl LeaseKeeper {
         begun
     }
 
-    /// Returns any key's shortest time from `renew_at` to its soft deadline. `formed` is the default lease.
+    /// Returns the shortest time that any key has from `renew_at` to its soft deadline. `formed` is the
+    /// cluster's default lease.
     pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
         // Two entries suffice: `None` (the default lease) sorts first, and then the shortest custom ttl.
         let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));

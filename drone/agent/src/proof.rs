@@ -10,7 +10,7 @@
 //! - A container outlives its guard, so the drone notes its id before it starts the guard. The id names the container's
 //!   cgroup, in which its processes are found without the engine.
 //!
-//! Without a proof that the backend is gone, nothing is reported and the key expires. Old journals have none.
+//! Without proof that the backend is gone, as with an old journal, nothing is reported and the key expires.
 
 use crate::journal::{Content, FileId, Record};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ pub struct ContainerNote {
     pub pid_namespace: Option<FileId>,
 }
 
-/// The evidence that a drone finds about a backend once the guard's log is unlocked.
+/// The evidence that a drone finds about a backend after its guard has exited and so unlocked its log.
 #[derive(Debug, Clone, Default)]
 pub struct Evidence {
     /// The backend's journal, or `None` if it is missing or damaged.
@@ -47,7 +47,7 @@ pub enum Proof {
     InitExited,
     /// The backend has ended once the cgroup of the container with this id is empty.
     EmptyCgroup(String),
-    /// No container id was recorded, so no guard has started one. The engine must confirm that none runs.
+    /// No container id was recorded, so no guard started a container. The engine must confirm that none runs.
     NoContainerStarted,
 }
 
@@ -58,7 +58,7 @@ impl Evidence {
             return Proof::Missing;
         }
         if !record.is_container {
-            // Without a PID namespace, a process that has changed its environment is not found.
+            // Without a PID namespace, a scan would miss a process that changed its environment.
             return if record.contained { Proof::InitExited } else { Proof::Missing };
         }
         let note = match &self.container_note {

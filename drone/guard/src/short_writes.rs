@@ -100,7 +100,7 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
         write.is_in_call = !write.is_in_call;
         !write.is_in_call && write.take_result(registers.rax.cast_signed())
     } else {
-        // Finish on a signal with a handler, which would have ended the write early even without our pause.
+        // End the write on a signal with a handler, which would cut it short even without a save's pause.
         signal != 0 && processes::has_handler(thread.as_raw(), signal).unwrap_or(true)
     };
     // Another thread may have closed the descriptor, and opened something else under its number.
@@ -141,7 +141,7 @@ impl ShortWrite {
     /// Decodes a partial write from the registers. The kernel itself restarts a call that wrote nothing.
     fn of(thread: Pid, returned: user_regs_struct) -> Option<Self> {
         let user_regs_struct { rax, rsi, rdx, r10, .. } = returned;
-        // Detect a thread that the kernel has already rewound for a restart. `rcx` has the return address.
+        // Detect a call that the kernel is already about to restart. `rcx` has the return address.
         let is_rewound = rax == returned.orig_rax && returned.rip != returned.rcx;
         if returned.cs != CODE_64 || rax.cast_signed() <= 0 || is_rewound {
             return None;

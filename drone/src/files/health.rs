@@ -99,7 +99,7 @@ impl StoreHealth {
         self.problem.borrow().as_ref().is_some_and(|problem| problem.is_disowned)
     }
 
-    /// Runs a store operation, failing it if it stalls. Records store and ownership errors as the problem.
+    /// Runs a store operation, failing it if it stalls. Store and ownership errors mark the store as failing.
     pub(super) async fn transfer<T>(
         &self,
         progress: &Progress,
@@ -161,7 +161,7 @@ impl StoreHealth {
         });
     }
 
-    /// Checks that `tenant` owns the store. A cached confirmation younger than `age_max` is enough.
+    /// Checks that the cluster `tenant` owns the store. A confirmation younger than `age_max` is enough.
     pub(super) async fn check_owner(&self, tenant: &Tenant, age_max: Duration) -> Result<()> {
         if self
             .confirmed

@@ -71,7 +71,8 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// Returns when the copy's metadata last named a new save or generation. Restored files have a later ctime.
+/// Returns when the copy's metadata last named a new save or generation. Files that were restored from a
+/// backup can be recognised by a later ctime.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }
@@ -79,7 +80,7 @@ pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
 /// How to treat an open working copy that belongs to another store.
 #[derive(PartialEq)]
 pub(super) enum OtherStore {
-    /// Leave it in place: `--files-store` may be mistyped, and the backend may still be running.
+    /// Leave the copy in place: `--files-store` may be mistyped, and the backend may still be running.
     Keep,
     SetAside,
 }
@@ -192,7 +193,7 @@ impl WorkingCopies {
         Ok(None)
     }
 
-    /// Returns the generation that opened the working copy in `dir`, if it is open and of another store.
+    /// Returns the generation that opened the working copy in `dir`, if it is open and for another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
         if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
             .is_none_or(|owner| owner.store == self.store)
@@ -220,7 +221,7 @@ impl WorkingCopies {
         write_synced(path, &serde_json::to_vec(&owner)?)
     }
 
-    /// Starts a new working copy. Syncs its metadata files, so that a power loss cannot get it set aside.
+    /// Starts a new working copy. Syncs its metadata files, so that it is still usable after a power loss.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;
@@ -289,7 +290,7 @@ impl WorkingCopies {
         if !dirs.is_empty() {
             // Sync the renames first, or a power loss could bring back a half-deleted working copy.
             sync_dir(&self.place(COPIES)?)?;
-            // Avoid `place`, since creating the directory could fail on a full disk.
+            // Do not call `place` here: it would create a missing directory, which could fail on a full disk.
             if self.root.join(CODE).exists() {
                 sync_dir(&self.root.join(CODE))?;
             }
@@ -320,7 +321,8 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns `None` if the file is missing or damaged. Other errors must not cost a key its working copy.
+/// Returns `None` if the file is missing or damaged. Other errors are passed on, so that they do not cost a
+/// key its working copy.
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
         Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),

@@ -1,7 +1,7 @@
 //! Reaps the processes that the drone inherits: the children of killed guards (as a subreaper), and every
 //! orphan in its container (as PID 1), such as those of `docker exec`.
 //!
-//! Only guards and the firewall's programs, which are registered as guards, are reaped by their own tasks.
+//! Guards are not reaped here, but by their own tasks. The firewall's programs count as guards for this.
 
 use holdfast_guard::processes;
 use parking_lot::{Mutex, MutexGuard};
@@ -27,7 +27,8 @@ pub async fn reap_forever() {
     }
 }
 
-/// Reaps the first exited child, unless it is a guard, which hides the others until its own task reaps it.
+/// Reaps the first exited child, unless it is a guard. An exited guard hides the other children from `waitid`
+/// until the guard's own task reaps it.
 fn reap_one() -> bool {
     let guards = guards();
     // SAFETY: all zeros are a valid `siginfo_t`, whose pid stays 0 if no child has exited or the call fails.

@@ -22,8 +22,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the default check treats a 503 as a "starting" page and holds back the request that woke the key.
 /// It is short, because the check promises to accept any status, and a program may always respond with 503.
 const STARTING_PAGE_WAIT: Duration = Duration::from_secs(5);
-/// How long a backend without a ready timeout may answer visitor probes only with errors. Its key is down
-/// meanwhile, and a deploy rolls back only once the start has failed.
+/// How long a backend without a ready timeout may answer visitor-like probes only with errors. This is short,
+/// because its key is down meanwhile, and a deploy rolls back only once the start has failed.
 const ERRORS_WAIT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,7 +117,8 @@ async fn probe(prober: &Prober, target: ScanTarget, probe_timeout: Duration) -> 
     Ok(if is_ready { Readiness::Ready } else { Readiness::NotReady })
 }
 
-/// Returns the status of `GET path` under the first accepted host name, or else that of a rejection.
+/// Sends `GET path` under each host name in turn. Returns the first status that does not reject the host
+/// name, or else the status of a rejection.
 async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
     let mut status = None;
     let mut first_refusal = None;
@@ -149,7 +150,7 @@ async fn accepts(address: SocketAddr, target: ScanTarget, hang_up_max: Duration)
         return Ok(true);
     }
     let found = tokio::task::spawn_blocking(move || listeners(target)).await?.unwrap_or_default();
-    // Fall back to waiting for a hang-up, since gVisor's sockets are not in the kernel's tables.
+    // If no listener was found, check for a hang-up instead: gVisor's sockets are not in the kernel's tables.
     Ok(found.iter().any(|ip| !ip.is_loopback())
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
@@ -204,7 +205,7 @@ pub fn describe_last_probe(prober: &Prober) -> Option<String> {
 /// Returns a message suffix if the backend does not listen on the expected address. Blocks.
 fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
     let is_elsewhere = |ip: &IpAddr| match target.pid {
-        // In a private namespace, the forwarded port reaches every address except loopback.
+        // In a private network namespace, the forwarded port reaches a listener on any address but loopback.
         Some(_) => ip.is_loopback(),
         None => !ip.is_unspecified() && *ip != address.ip(),
     };
@@ -216,7 +217,7 @@ fn listener_hint(address: SocketAddr, target: ScanTarget) -> String {
             let found: Vec<String> = found.iter().map(ToString::to_string).collect();
             format!("; it listens on {} only: use the variable HOST", found.join(" and "))
         }
-        // The backend listens on the right address, or the tables are unreadable.
+        // Give no hint: the backend listens on the right address, or its sockets cannot be listed.
         _ => String::new(),
     }
 }

@@ -74,7 +74,7 @@ impl Checks {
     ) -> Self {
         let (condition, asked) = (watch::Sender::new(condition), watch::Sender::new(()));
         let checks = Self { condition, results: Arc::default(), asked };
-        // No `mount` can map to this name, and the random part separates drones that share the directory.
+        // Name the test file so that it clashes with no backend's `mount` and no other drone's test file.
         let name = format!("@.holdfast-check-{}", random_id());
         let dirs =
             [("cannot write in --data-dir", Some(data_dir)), ("cannot write in --mount-base", mount_base)];

@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 /// The ports to choose from. A chosen port is unbound until its backend listens, so the range avoids the
 /// kernel's ephemeral ports (32768 to 60999 by default) and Kubernetes' node ports (from 30000).
 const PREFERRED: Range<u16> = 20_000..30_000;
-/// Ports to try, first among those past their cooldown and then among all free ones, before the kernel picks.
+/// How many ports of [`PREFERRED`] to try before letting the kernel pick one. The limit applies first to
+/// ports past their cooldown, and then to all free ones.
 const PREFERRED_ATTEMPTS_MAX: u32 = 100;
 /// Attempts at a kernel-chosen port. The kernel may offer a port that a backend has not bound yet.
 const ATTEMPTS_MAX: u32 = 100;
@@ -88,7 +89,8 @@ impl Ports {
         self.reuse_after = Duration::from_millis(lease.expiry_ms) + REPORT_TIME;
     }
 
-    /// Returns true if `port` has no backend and its cooldown has passed. A zero `within` ignores cooldowns.
+    /// Returns true if `port` has no backend and has passed its cooldown, which lasts at least `within`. A
+    /// zero `within` ignores cooldowns.
     fn is_unused(&self, port: u16, within: Duration) -> bool {
         match self.owners.get(&port) {
             None => true,
@@ -125,7 +127,7 @@ impl Ports {
     fn try_bind(&self, port: u16) -> io::Result<u16> {
         with_port_lock(|| {
             let bound = match TcpListener::bind((self.ip, port)) {
-                // Behind NAT the machine does not have its own address, so test the wildcard.
+                // Behind NAT, the backends' IP is not on any local interface, so test the wildcard address.
                 Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => {
                     TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))
                 }
@@ -137,12 +139,12 @@ impl Ports {
 
     /// Marks the port of an inherited backend as in use.
     pub fn keep(&mut self, address: SocketAddr) {
-        // Ignore a failed reservation: an exiting drone may still hold it, and the backend listens anyway.
+        // Ignore a failure: an exiting drone may still reserve the port, and the backend listens anyway.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
 
-    /// Releases an ended backend's port and starts its cooldown. `own` is its key's own lease, if any.
+    /// Releases an ended backend's port and starts its cooldown. `own` is set if its key has a custom ttl.
     pub fn release(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         self.owners.remove(&address.port());
         self.start_cooldown(address, own);

@@ -58,7 +58,8 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
     })
 }
 
-/// The unidentifiable processes that a later drone must wait for. The guard itself is detected by its lock.
+/// Which processes might be a backend's although they cannot be read in `/proc`, so that a later drone must
+/// wait for them. The guard itself is detected by its lock.
 pub(super) enum Suspects {
     All,
     /// Wait only for the PID namespace's init process, which exits last. Holds its start time, if recorded.

@@ -51,7 +51,7 @@ pub(super) fn create(dir: &Path) -> io::Result<()> {
 /// Enables `docker cp`. Call this only after the guard has reported that the container started.
 pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     match fs::remove_file(permit.with_file_name(DEVICE)) {
-        // An earlier drone has already done this, or created the container without the device.
+        // An earlier drone has already removed the device link, or created the container without it.
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         removed => removed?,
     }
@@ -60,7 +60,7 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     File::create(mount).map(drop)
 }
 
-/// Undoes [`allow_copying`], which release 0.3 did with every engine. Its exited containers may still exist.
+/// Undoes [`allow_copying`]. Release 0.3 applied it with every engine, and its containers may still exist.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     match fs::symlink_metadata(mount(dir)) {
         Ok(source) if source.is_file() => fs::remove_file(mount(dir)),

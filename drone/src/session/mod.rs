@@ -43,14 +43,14 @@ use writer::{Backlog, Writer};
 
 /// Maximum interval between checks for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// How many times within its timeout a pending renewal is checked for being overdue.
+/// How often, per response timeout, the session checks whether a lease renewal is overdue.
 const RENEWAL_CHECKS: u32 = 6;
 /// Minimum timeout for opening a session. Registering can take 1.8 s, and ends the drone's previous session.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
 const SETTLED: Duration = Duration::from_secs(1);
-/// Capacity of the queue to the controller. On overflow the session is replaced, so none has a gap.
+/// Capacity of the queue to the controller. An overflow ends the session, so no session skips a message.
 const QUEUE_MAX: usize = 32_768;
 /// Maximum message size: a spawn holds an executable of up to [`BODY_BYTES_MAX`], plus other fields.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
@@ -68,7 +68,6 @@ pub struct Identity {
     pub data_id: String,
 }
 
-/// Returns the heartbeat interval for a lease that is renewed every `renew_ms`.
 pub fn heartbeat_interval(renew_ms: Option<u64>) -> Duration {
     Duration::from_millis(renew_ms.map_or(HEARTBEAT_MS_MAX, heartbeat_ms))
 }
@@ -97,7 +96,7 @@ struct Opened {
 /// A summary of the drone's backends for the session, published by the event loop after each step.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holdings {
-    /// The shortest renewal window of any key. The session scales its timeouts to it.
+    /// The shortest time that any key has for renewing before its soft deadline. Timeouts are scaled to it.
     pub renewal_room_ms: Option<u64>,
     /// The digest of the backends, sent in the next handshake so that the session can skip listing them.
     pub digest: Option<BackendsDigest>,
@@ -124,7 +123,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates a session that sends events to `inputs`. With `ip`, it requests that address's routed ports.
+    /// Creates a session that sends events to `inputs`. With `ip`, it asks the controller which ports at that
+    /// address proxies may still route to.
     pub fn new(
         identity: Identity,
         ip: Option<IpAddr>,
@@ -165,8 +165,8 @@ impl Session {
         Self { test_port: Some(test_port), ..self }
     }
 
-    /// Passes jobs and replies about files straight to the keeper. Each saved write needs one of each, and
-    /// going through the event loop would cost two thread switches and a step of the agent.
+    /// Passes messages about files straight to the [`FilesKeeper`]. Each saved write needs a job and a reply,
+    /// and going through the event loop would cost two thread switches and a step of the agent.
     pub(crate) fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
         Self { files, ..self }
     }
@@ -205,7 +205,7 @@ impl Session {
                         );
                         backoff.skip_to_max();
                     }
-                    // Do not avoid this controller, since every other one would refuse too.
+                    // Do not mark this controller as one to avoid, since all others would refuse too.
                     End::Socket(SocketError::Closed {
                         code: CLOSE_DECLARED_LOST | CLOSE_BAD_MESSAGE,
                         ..
@@ -337,7 +337,7 @@ impl Session {
         }
     }
 
-    /// Opens a session. The timeout fits the shortest lease, and doubles after each expiry for slow links.
+    /// Opens a session. The timeout fits the shortest lease, but doubles whenever it expires, for slow links.
     async fn open(&self, url: &str, needs_large_packets: bool) -> Result<Opened, SocketError> {
         let ip = self.asks_ports_at.lock().map(|ip| format!("&ip={ip}")).unwrap_or_default();
         let socket = format!("drone-socket?pool={}{ip}", percent_encoded(&self.identity.pool));
@@ -411,7 +411,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // Events are ordered, so these ports are set aside before any later session's spawn.
+                    // Stop asking: the event loop reserves these ports before any later session's spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {

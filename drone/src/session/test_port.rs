@@ -98,7 +98,7 @@ impl TestPort {
                     Ok((stream, _)) => exchanges.push(timeout(EXCHANGE_TIMEOUT, exchange(stream))),
                     Err(_) => sleep(ACCEPT_RETRY).await,
                 },
-                // Ignore the result, since the proxy reports any error.
+                // Ignore the result of a test connection, since the proxy that made it reports any error.
                 Some(_) = exchanges.next() => {}
             }
         }

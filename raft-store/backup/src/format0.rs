@@ -60,8 +60,8 @@ pub fn header_of_state(
 /// such entries that it cannot commit.
 pub fn is_dispensable(entry: &[u8]) -> bool {
     const COMMAND_AT: usize = 20;
-    // The tags of registrations, heartbeats, sweeps, ticks, drones' batches, and time limits. A backend whose
-    // last report is skipped counts as lost.
+    // The tags of the commands that may be skipped: registrations, heartbeats, sweeps, ticks, drones'
+    // batches, and time limits. A backend whose last report is skipped counts as lost.
     const COMMANDS: [u8; 6] = [6, 7, 13, 14, 15, 16];
     match entry {
         [1, 1, ..] => entry.get(COMMAND_AT).is_some_and(|it| COMMANDS.contains(it)),

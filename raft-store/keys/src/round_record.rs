@@ -15,14 +15,14 @@ pub struct Rounds {
     pub indexed_at_ms: Option<u64>,
 }
 
-/// Keys that one write renews together. A member expires at the later of its own expiry and the round's.
+/// Keys that one write renews together. Each key expires at the later of its own expiry and the round's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Round {
     /// The ttl of the round's keys, or `None` for the cluster's default ttl.
     pub own_ttl_ms: Option<u64>,
     pub expires_at_ms: u64,
     pub members: u32,
-    /// Log index of the last entry in which a key joined or left.
+    /// Log index of the last entry in which a key joined or left this renewal round.
     pub serial: u64,
 }
 

@@ -12,9 +12,10 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(50);
 /// A member counts as slow if it needs this many times as long as another to reach a quorum.
 const SLOW_FACTOR: u32 = 4;
-/// Replaces [`NEAR`] as the round-trip limit for the leader's own links, so that leadership does not flap.
+/// The longest round trip at which a leader counts a peer as reached. It exceeds the [`NEAR`] that applies to
+/// its rivals, so that leadership does not flap.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
-/// For this long, a member that handed over because leading slowed it down is not chosen again for its speed.
+/// A member that gave up leading because the load slowed it down is not chosen for its speed for this long.
 const SLOW_LEADER_COOLDOWN: Duration = Duration::from_secs(3_600);
 /// The limit on the factor by which inconclusive elections lengthen the timeout, to allow for slow disks.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
@@ -105,12 +106,11 @@ pub struct Decision {
     pub action: Option<Action>,
 }
 
-/// The election state that a member keeps between decisions.
 pub struct Decider {
     timing: Timing,
     /// The term, and when it was first seen.
     term: Option<(u64, Duration)>,
-    /// How many terms have begun since there was a leader.
+    /// How many terms have begun since this member last knew a leader.
     elections: u32,
     electing_until: Duration,
     /// This member does not stand for election before this time, after a lost election or a process pause.
@@ -123,7 +123,8 @@ pub struct Decider {
     outranked: Option<(Duration, u64)>,
     /// The term and the start time of this member's last hand-over.
     handed_over: Option<(u64, Duration)>,
-    /// When this member handed over for being slow, and its quorum latency then. Cleared if it stays slow.
+    /// When this member gave up leading because it was slow, and its quorum latency then. Cleared if it is
+    /// still slow as a follower.
     was_slow: Option<(Duration, Duration)>,
 }
 
@@ -165,7 +166,7 @@ impl Decider {
         }
     }
 
-    /// Delays standing for election after this process was paused, since peers' queued pulses may be stale.
+    /// Delays standing for election after this process was paused, since peers' queued messages may be stale.
     pub fn stalled(&mut self, now: Duration) {
         self.cooldown_until = self.cooldown_until.max(now + self.timing.interval() * 2);
     }
@@ -181,7 +182,8 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // Base the commit timeout on a far faster voter, if any: queued entries inflate a slow round trip.
+        // Queued entries inflate a slow leader's round trip. So if another voter is far faster, base the
+        // commit timeout on that voter's round trip instead.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -220,7 +222,7 @@ impl Decider {
         Decision { pulse, leader, action }
     }
 
-    /// Returns when the term began. A new term or a restart starts a wait for a leader to announce itself.
+    /// Returns when the term began. After a new term or a restart, gives a leader time to announce itself.
     fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         match self.term {
             Some((term, began)) if term == own.term => return began,
@@ -251,13 +253,12 @@ impl Decider {
         now - self.progress.get_or_insert((reached, now)).1
     }
 
-    /// Returns how long to wait for the result of an election.
     fn result_timeout(&self, own: &Own, links: &Links) -> Duration {
         let trips = links.iter().filter(|(id, _)| own.voters.contains(**id)).map(|(_, link)| link.latest);
         (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, TIMEOUT_FACTOR_MAX)
     }
 
-    /// Returns whether to stand for election now: this member would win, and better ones have had their turn.
+    /// Returns true if this member should stand now: it would win, and better candidates have had their turn.
     fn stands(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> bool {
         let would_vote = |link: &Link| link.pulse.role == Role::Free && link.pulse.log() <= mine.log();
         let would_win = own.voters.is_quorum(|id| id == own.id || links.get(&id).is_some_and(would_vote));
@@ -272,7 +273,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // Wait for a peer that has a leader: it may be about to lose it too, and have a longer log.
+                // Wait for a peer that still has a leader: it may soon lose it too, and have a longer log.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -281,8 +282,8 @@ impl Decider {
         now >= *self.electable.get_or_insert(now) + wait
     }
 
-    /// Picks a better leader, if any. It must reach more voters, or reach as many and be far faster, so that
-    /// a lasting fault cannot rotate leadership.
+    /// Picks a better leader, if any. To keep a lasting fault from rotating leadership, the candidate must
+    /// reach more voters than this member, or reach as many and be far faster.
     fn hand_over(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> Option<Action> {
         let own_reach = reach(own, mine.quorum, links, NEAR_FOR_LEADER);
         let is_better = |its: &Pulse| {

@@ -10,7 +10,7 @@ const WRITE_BACK_BYTES: usize = 256 << 10;
 const NOTES_BYTES_MAX: usize = 8 << 20;
 /// How many info logs a database keeps.
 const NOTES_FILES_MAX: usize = 4;
-/// The size at which RocksDB starts a new manifest. Every flush appends to it, and startup reads it all.
+/// The size at which RocksDB starts a new manifest file, which grows with every flush and is read at startup.
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
 /// The format of table files, pinned to one that every release reads and `sst_check` understands.
 const TABLE_FORMAT_VERSION: i32 = 7;
@@ -29,8 +29,8 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
-    // Use one flush thread and two compaction threads per process, so that the log's files leave level 0 even
-    // during a long compaction of the state. Each database runs one of each at a time.
+    // Use one flush thread and two compaction threads per process. Each database runs one compaction at a
+    // time, so the log's database is compacted even during a long compaction of the state's.
     options.increase_parallelism(2);
     // No rate limiter: it waits by the wall clock, so setting the clock back would stop flushes that long.
     options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);

@@ -23,7 +23,6 @@ pub struct SnapshotHeader {
 }
 
 impl SnapshotHeader {
-    /// Returns how many bytes of the snapshot remain from `offset` in file number `file`.
     pub fn bytes_after(&self, file: usize, offset: u64) -> u64 {
         let rest = self.files.iter().skip(file).fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
         rest.saturating_sub(offset)
@@ -41,7 +40,8 @@ pub struct SnapshotBegin {
 pub enum SnapshotReply {
     Installed(WireVote),
     Failed(String),
-    /// The receiver has `file` whole files and `offset` bytes of the next, whose CRC-32 is `crc`.
+    /// Tells the sender to go ahead. The receiver already has `file` whole files, and `offset` bytes of the
+    /// next with the CRC-32 `crc`.
     Go {
         file: u64,
         offset: u64,

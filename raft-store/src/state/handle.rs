@@ -260,7 +260,6 @@ impl StateHandle {
         Ok((rows?, applied))
     }
 
-    /// Returns the timer that measures flushes, including one in progress.
     pub fn timer(&self) -> &IoTimer {
         &self.shared.timer
     }

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
-/// A full disk has room again once this percentage of the reserve is free, so that its status does not flap.
+/// A full disk has room again once this percentage of the reserve is free. The margin prevents flapping.
 pub const ROOM_PERCENT: u64 = 125;
 /// The prefix of the error message for a failed flush or compaction.
 pub const BACKGROUND_FAILURE: &str = "RocksDB has failed in the background";

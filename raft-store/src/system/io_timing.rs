@@ -40,7 +40,6 @@ impl IoTimer {
         TimedWrite { timer: self, began: Instant::now() }
     }
 
-    /// Returns the duration so far of the write in flight, if there is one.
     pub fn in_flight_ms(&self) -> Option<u64> {
         let since = self.since_boot_ms.load(Ordering::Acquire);
         (since != 0).then(|| boot_ms().saturating_sub(since))

@@ -74,7 +74,7 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // Stop a restored copy only while serving, or a lone member could stop the only live cluster.
+    // Order a restored copy to stop only while this cluster serves, or a lone member could stop the live one.
     others.set_outlasted(if served >= ORDER_YIELD_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -87,21 +87,22 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     let proposal = Proposal { command, idempotency: None };
     let bytes = replica.encode(&proposal);
     if let Some(admitted) = in_flight.enter(Lane::of(&proposal.command), bytes.len()) {
-        // Ignore a failure: the other cluster's next connection makes the command due again.
+        // Ignore a failure: the command is proposed again when the other cluster next connects.
         let _ = propose_at(replica, leader, &proposal.command, &bytes, &admitted, PROPOSE_DEADLINE).await;
     }
     Ok(())
 }
 
-/// Returns the command that decides between this cluster and one newly found restored copy. Only one is
-/// taken, since the ages of the others would be stale after its commit.
+/// Returns the command that decides between this cluster and one newly found restored copy. Handles one copy
+/// at a time, since the reported ages of the others would be stale after the commit.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
     Some(SuccessorCommand::Judge { successor, wall_ms: wall_ms() })
 }
 
-/// On the leader, records outages and decides about restored copies. `examined_term` was checked last.
+/// On the leader, records outages, and decides whether a restored copy replaces this cluster. `examined_term`
+/// is the last term that was checked for a preceding outage.
 async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     let endpoint = &replica.endpoint;
@@ -119,7 +120,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
         return Ok(());
     }
-    // Record any outage before deciding whether a restored copy replaces this cluster, since that is final.
+    // Record any outage first, since the decision whether a restored copy replaces this cluster is final.
     if *examined_term != Some(term) {
         let Some((at_ms, leaderless_ms)) = replica.stamper.term_start(term) else { return Ok(()) };
         if let Some(outage) = outage_before(replica, &view, term, at_ms, leaderless_ms)?

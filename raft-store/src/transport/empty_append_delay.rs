@@ -32,7 +32,6 @@ impl CommitWaiters {
     }
 }
 
-/// The delay state of one append connection.
 #[derive(Default)]
 pub struct EmptyAppendDelay {
     /// The last entry and the commit index that were sent to the follower.

@@ -61,7 +61,7 @@ pub struct ProgressRecord {
     pub published: Vec<(u64, u64)>,
     pub keys_held: u64,
     pub idempotency_records: u64,
-    /// How many supplied backend ids and subdomains are remembered as used.
+    /// How many caller-supplied backend ids and subdomains are remembered as used.
     pub supplied_ids: u64,
     /// The last drone id that was assigned. Ids begin at 1.
     pub last_drone_id: i32,
@@ -79,7 +79,7 @@ pub struct ChecksumsRecord {
 }
 
 impl ChecksumsRecord {
-    /// Returns whether `split` or `accepted` refers to `index`, whose checksum must then be kept.
+    /// Returns whether `split` or `accepted` refers to this log index, whose checksum must then be kept.
     pub fn names(&self, index: u64) -> bool {
         self.split.as_ref().is_some_and(|split| split.index == index)
             || self.accepted.is_some_and(|accepted| accepted.index == index)

@@ -110,7 +110,7 @@ pub(crate) fn unfinished(error: CliError) -> CliError {
     ))
 }
 
-/// Prints the result, then deletes the machine's token seed. Until then, the command can be rerun.
+/// Prints the result, then deletes the seed of the machine's tokens. Until then, the command can be rerun.
 pub(crate) fn finish(
     plan: &Plan<'_>,
     join_token: Option<&str>,
@@ -188,7 +188,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // Say "if" in the text, since a joining machine may have no token to look up the certificates.
+    // The text says "if", since a joining machine may have no token to look up the cluster's certificates.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,

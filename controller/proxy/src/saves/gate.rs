@@ -16,13 +16,12 @@ use std::task::{Context, Poll, ready};
 
 /// A gate that holds less than this always has room, so slow clients cannot block another response.
 pub(crate) const ASSURED_BYTES: usize = 64 * 1024;
-/// The buffer limit of one gate.
 const GATE_BYTES_MAX: usize = 4 << 20;
 /// The buffer limit of all gates of one backend. A gate below [`ASSURED_BYTES`] is exempt.
 const BACKEND_BYTES_MAX: usize = 16 << 20;
 /// The buffer limit of all gates of the proxy. A gate below [`ASSURED_BYTES`] is exempt.
 const PROXY_BYTES_MAX: usize = 256 << 20;
-/// The approximate overhead charged per piece, which also bounds the number of pieces.
+/// The approximate memory overhead charged per buffered piece of output, which also bounds their number.
 const PIECE_BYTES: usize = 256;
 /// An empty gate shrinks to this capacity, so that a quiet connection uses little memory.
 const QUIET_PIECES: usize = 8;
@@ -35,7 +34,7 @@ pub(crate) struct Gate<T> {
     saved: usize,
     /// The pending waits for a file save, each with the number of pieces that it will release.
     waits: VecDeque<(Wait, usize)>,
-    /// How many of the newest pieces are not yet assigned to a wait for a save.
+    /// How many of the newest pieces of output are not yet waiting for a save of the backend's files.
     uncovered: usize,
     uncovered_bytes: usize,
     saves: Arc<Saves>,
@@ -94,7 +93,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Polls the oldest wait for a save. With none, returns `Pending` without a waker. An error is final.
+    /// Polls the oldest pending save. If there is none, returns `Pending` without a waker. An error is final.
     pub(crate) fn poll_save(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
         let Some((wait, covered)) = self.waits.front_mut() else { return Poll::Pending };
         ready!(wait.poll(cx))?;

@@ -13,7 +13,7 @@ use holdfast_api::health::{Finding, FindingKind as Kind, Health};
 use holdfast_state::certificates::covering_wildcard;
 use std::collections::BTreeMap;
 
-/// A certificate counts as expiring in the last sixth of its lifetime, half of its renewal window.
+/// A certificate counts as expiring in the last sixth of its lifetime. Renewal begins in the last third.
 const LAST_PART: u64 = 6;
 const LAST_PART_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 const GET_ONE: &str = "run `holdfast hosts acme EMAIL` or `holdfast hosts certificate FILE`";
@@ -43,7 +43,7 @@ pub fn judge(mut facts: CertificateFacts) -> CertificateVerdict {
     notes.extend(facts.misdirected());
 
     let mut faults = Vec::from_iter(facts.stored.values().filter_map(|it| Some((it, facts.fault(it)?))));
-    // Sort own names first, then by nearness of expiry, so that names that never worked come last.
+    // Sort the cluster's own names first, then by nearness of expiry. Names that never worked come last.
     faults.sort_by_key(|(it, _)| {
         (!facts.own_names.contains(&it.name), it.expires_at.map_or(u64::MAX, |at| at.abs_diff(facts.now_ms)))
     });
@@ -121,7 +121,7 @@ impl CertificateFacts {
         })
     }
 
-    /// Returns true if `name` is an unused name of a former domain. It cannot be removed, so it is no fault.
+    /// Returns true if `name` is an unused name of a former domain. Nobody can remove it, so it is no fault.
     fn is_abandoned(&self, name: &str) -> bool {
         self.former_names.iter().any(|former| former == name)
             && !self.hosts.iter().any(|host| covering_wildcard(host) == name)
@@ -173,7 +173,7 @@ impl CertificateFacts {
         (!unfed.is_empty() && !self.stored.is_empty()).then_some(note)
     }
 
-    /// Notes proxies whose `--tls-cert` overrides an ordered certificate, which listings do not show.
+    /// Notes proxies whose `--tls-cert` overrides an ACME certificate, since certificate listings omit that.
     fn overridden(&self) -> Option<Finding> {
         let has =
             |name: &str, source| self.stored_for(name).any(|it| it.source == source && self.is_usable(it));

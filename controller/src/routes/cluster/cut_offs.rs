@@ -16,9 +16,8 @@ use holdfast_state::templates::TemplateReads;
 use holdfast_tables::codec::{FORMAT_LEVEL_GRANTS, FORMAT_LEVEL_OWNED_FILES};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
 
-/// Maximum templates, and maximum keys, named in a refusal.
 const NAMED_MAX: usize = 10;
-/// How many of a key's last backends are searched for another template.
+/// How many of a key's last backends are checked for a template other than the one that owns its files.
 const BACKENDS_MAX: usize = 5;
 
 /// Fails if raising the format level to `level` may stop an application, and lists the remedies.

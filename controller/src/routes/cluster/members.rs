@@ -28,7 +28,7 @@ pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
     failure
 }
 
-/// Describes `cluster init`, which a controller also serves before it is a member.
+/// Describes the route of `cluster init`, which a controller also serves before it is a member.
 pub fn init_operation() -> Operation {
     Operation::post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
             .about("Send it to one of the listed members, and retry only on that member.")

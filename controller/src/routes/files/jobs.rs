@@ -101,7 +101,8 @@ pub(super) fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> 
     Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
-/// Returns the key's store, or else the `named` or the only one, and the connected drones of all stores.
+/// Returns the key's store, or else the `named` store or the only one. Also returns all connected drones that
+/// use any store.
 pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
@@ -259,7 +260,7 @@ async fn replace_by_drone(
 }
 
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // Finish any final save first. After the deletion it would upload everything, only to be refused.
+    // Let any final save finish first. After the deletion it would upload everything, only to be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;
@@ -337,7 +338,7 @@ async fn take_over(
     write: Write,
 ) -> Result<Json<FilesStoreInfo>, Failure> {
     let TakeOver { store: named } = write.optional_json()?;
-    // The built-in store needs no drone, and a cluster that was formed anew has no record of it.
+    // Take over an unrecorded built-in store first, as in a newly formed cluster. This needs no drone.
     let is_unknown = app.read(Consistency::Linearizable).await?.view.files_store(CLUSTER_STORE)?.is_none();
     if is_unknown && named.as_deref() == Some(CLUSTER_STORE) {
         take_over_built_in(&app, &query).await?;

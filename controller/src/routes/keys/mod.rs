@@ -92,7 +92,6 @@ fn info<R: ReadState>(
     })
 }
 
-/// Returns the milliseconds until `until_ms`, negative if it is past.
 fn remaining_ms(until_ms: u64, now_ms: u64) -> i64 {
     let clamp = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     clamp(until_ms.saturating_sub(now_ms)) - clamp(now_ms.saturating_sub(until_ms))
@@ -149,8 +148,8 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// Returns a page of the keys that the caller may see. A token restricted to templates needs several scans,
-/// so its page has no single index to watch from, and may be short.
+/// Returns a page of the keys that the caller may see. For a token restricted to templates this takes several
+/// scans, so the page may be short, and has no single log index to start a watch from.
 fn visible_keys<R: ReadState>(
     view: &View<R>,
     caller: &Caller,
@@ -341,7 +340,7 @@ async fn status(
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
-        // Why the key is down may name its holder, last backend, alarm or template, so check access to each.
+        // The reason that a key is down may name its holder, last backend, alarm or template, so check each.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
         let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));

@@ -49,9 +49,8 @@ struct Watch {
 
 enum Sent {
     Event(Arc<FeedEvent>),
-    /// The watch's current position, without an event.
     Position(KeyPosition),
-    /// A human-readable reason for the end of the watch. Programs reconnect and get an HTTP status.
+    /// Ends the watch, with a reason for humans. A program reconnects, and then gets an HTTP status.
     End(&'static str),
 }
 
@@ -83,7 +82,7 @@ impl Watch {
             if let Some(sent) = self.due.pop_front() {
                 return sent;
             }
-            // Poll events last, so that a flood of them starves neither the interruption nor the positions.
+            // Poll events last, so that a flood of them delays neither the watch's end nor its positions.
             let is_position_due = tokio::select! {
                 biased;
                 why = &mut self.interruption => return Sent::End(why),
@@ -115,7 +114,7 @@ impl Watch {
     }
 }
 
-/// Returns true if `event` is about a backend. Only acquisitions name it, so also look up the token.
+/// Returns true if `event` is about a backend. Only acquisitions name one, so also match fencing tokens.
 fn is_of_backend(app: &App, event: &FeedEvent) -> bool {
     let FeedEvent::Key(KeyEvent { namespace, name, token, backend, .. }) = event else { return true };
     let key = KeyConfig { namespace: namespace.clone(), name: name.clone(), tag: String::new() };

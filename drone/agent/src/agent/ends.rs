@@ -20,7 +20,7 @@ impl Agent {
     ) {
         if !self.backends.contains(id) {
             debug!(backend = id, "asked to end a backend that is not here");
-            // Acknowledge only if the request is remembered, since a deferred spawn may be resent.
+            // Acknowledge only if the termination is remembered, since a deferred spawn may still arrive.
             if self.admission.remember_early_end(id, reason, self.longest_lease(), now) {
                 self.acknowledge(action_id);
             }
@@ -83,7 +83,7 @@ impl Agent {
         let Some(kind) = kind else {
             warn!(backend = id, "cannot persist the termination: acknowledging it once it is carried out");
             if self.stopping.is_some() {
-                // Notify the guard now, since no controller would resend this termination to the next drone.
+                // Order SIGTERM now, since no controller would resend this termination to the next drone.
                 self.finish_drain(id, now);
             }
             return;
@@ -92,7 +92,7 @@ impl Agent {
         self.settle_end_acks(id);
     }
 
-    /// Acknowledges the termination requests that are on disk, and writes the most forceful of the rest.
+    /// Acknowledges the termination requests that are on disk, and persists the most forceful of the rest.
     pub(super) fn settle_end_acks(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (noted, end) = (backend.noted.durable, backend.end);
@@ -121,7 +121,7 @@ impl Agent {
             return false;
         }
         let Some(lifecycle) = &mut backend.lifecycle else {
-            // Store the request until the backend's record is known or durable.
+            // Hold the termination request back until the backend's journal has been read or written.
             let before = backend.end;
             backend.end = Some(match before {
                 Some(before) if before.kind >= end.kind => before,

@@ -35,7 +35,7 @@ impl Agent {
         let due = match desired.end {
             None => backend.guarded_until,
             Some(TerminationKind::Soft) => backend.guarded_until.min(desired.kill_at),
-            // No timer is needed: renewals have stopped, and the runtime kills a guard that is too slow.
+            // A kill needs no timer: renewals have stopped, and the runtime kills a guard that is too slow.
             Some(TerminationKind::Hard) => return self.timers.set(&id.to_owned(), None),
         };
         backend.overdue_since = (now >= due).then(|| backend.overdue_since.unwrap_or(now));

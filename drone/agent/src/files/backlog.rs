@@ -26,7 +26,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns an uncommitted save whose blocks a child of `parent` may reuse. Garbage collection spares it.
+    /// Returns an uploaded but uncommitted save whose blocks a new save on top of `parent` may reuse. Garbage
+    /// collection spares those blocks.
     pub fn donor(&self, parent: Option<SaveId>) -> Option<SaveId> {
         self.uploaded.filter(|(_, its_parent)| *its_parent == parent).map(|(save, _)| save)
     }

@@ -37,7 +37,7 @@ pub enum FilesEffect {
     FindBackend(String),
     /// Checks whether a write of the last backend may still be in flight, unless that is already known.
     CheckStrayWriters,
-    /// Counts that a backend's start has interrupted the saving of files, unless an upload is still running.
+    /// Counts one more save that a backend's start has interrupted, unless its upload is still running.
     CountSetback,
     /// Forgets any pending save and its upload, and deletes the working copy or sets it aside.
     GiveUp {
@@ -47,8 +47,8 @@ pub enum FilesEffect {
     FindLargest(Tenant),
     /// Yields an `Answer`: whether the working copy equals this save, or is empty if there is none.
     Compare(Option<SaveId>),
-    /// Yields an `Answer`: whether the working copy differs from the save `head` and has an older mtime.
-    /// Reads the store only if `is_note_behind`, or if a file looks restored from a backup.
+    /// Yields an `Answer`: whether the working copy was rolled back, which shows as a file older than in the
+    /// save `head`. Reads the store only if the copy's metadata predates `head`, or a file looks restored.
     CheckRollback {
         head: SaveId,
         is_note_behind: bool,
@@ -61,7 +61,7 @@ pub enum FilesEffect {
     Heal(Tenant),
     /// Fails if the store is known to have another owner.
     FailIfDisowned,
-    /// Copies the given parent to a save of kind `Resume`, and yields that `Save`.
+    /// Uploads a copy of the given parent save, as a save of kind `Resume`, and yields that `Save`.
     UploadMarker(Generation, Option<SaveId>),
     /// Uploads the whole working copy as a save of kind `End`. Yields that `Save`, or none if it is skipped.
     UploadFinal(SavePlan),
@@ -95,7 +95,7 @@ impl From<Logged> for FilesEvent {
     }
 }
 
-/// The cluster for which the drone uses the store. Without a controller, the epoch alone identifies it.
+/// The cluster for which the drone uses the store. If its id is unknown, the store's epoch identifies it.
 #[derive(Debug, Clone)]
 pub struct Tenant {
     pub cluster_id: Option<String>,
@@ -115,7 +115,7 @@ pub struct SavePlan {
     pub parent: Option<SaveId>,
     /// Whether the save may reuse its parent's blocks.
     pub reuses: bool,
-    /// The format to write. A child of a save of format 2 always has format 2.
+    /// The save format to write. A save on top of one in format 2 always has format 2.
     pub format: SaveFormat,
     /// Whether to skip a final save if the working copy equals the parent.
     pub may_skip: bool,
@@ -133,7 +133,7 @@ pub struct Logged {
 }
 
 impl Logged {
-    /// Extracts the key's record, which is empty if its files were deleted in a store other than `store`.
+    /// Extracts the key's record from a reply. Files that were deleted in another store give an empty record.
     pub fn of(mut log: FilesReply, store: &str) -> Result<Self> {
         let KeyFiles { mut record, held_by, .. } = log.keys.pop().ok_or(Failure::Changed)?;
         let is_foreign = |record: &FilesRecord| !record.store.is_empty() && record.store != store;

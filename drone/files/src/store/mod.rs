@@ -187,7 +187,7 @@ impl Store {
     pub(crate) async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         self.stats.lock().requests += 1;
         let _waiting = self.waiting.subscribe();
-        // Other stores have their own timeouts, which allow for a slow link.
+        // Limit only directory stores. The others have their own timeouts, which allow for a slow link.
         let limit = if self.directory().is_some() { DIRECTORY_TIMEOUT } else { Duration::MAX };
         let result = tokio::time::timeout(limit, request).await;
         let result = result.unwrap_or_else(|_| Err(FilesError::Store(format!("no response for {limit:?}"))));
@@ -216,7 +216,7 @@ pub struct KeyStore {
 }
 
 impl KeyStore {
-    /// Makes the next save put a small manifest in `held` instead of the store. It still counts as uploaded.
+    /// Makes the next save keep its manifest, if small, in `held` and not in the store, as if uploaded.
     #[must_use]
     pub fn holding(self, held: Arc<HeldManifest>) -> Self {
         Self { held: Some(held), ..self }

@@ -15,10 +15,9 @@ const DELETIONS_PER_OWNER_CHECK: usize = 100;
 /// The limit on concurrent deletions, which must keep up with a backend that is saved on every write.
 const DELETIONS_MAX: usize = 16;
 
-/// The objects that a garbage collection may delete.
 #[derive(Debug)]
 pub struct Garbage {
-    /// Manifests come first, so that an interrupted collection never leaves a manifest without its packs.
+    /// The objects to delete. Manifests come first, so that an interruption leaves none without its packs.
     pub objects: Vec<ObjectName>,
     /// The time until the next of the key's earlier saves expires, or `None` if none is retained.
     pub more_in_ms: Option<u64>,
@@ -54,8 +53,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Finds the objects older than the save `anchor` that neither it, nor a save that it keeps at
-    /// `as_of_ms`, nor a checkpoint (`named`) or later save needs. Read `named` after `anchor`'s commit.
+    /// Finds the unneeded objects older than the save `anchor`. Needed are those of `anchor`, of the saves it
+    /// retains at `as_of_ms`, of later saves, and of the checkpoints `named` (read after `anchor`'s commit).
     pub async fn garbage(
         &self,
         anchor: SaveId,
@@ -92,8 +91,8 @@ impl KeyStore {
                 result => result?,
             }
         }
-        // Spare the objects of later saves: if this collection is overdue, a restore may refer to a save that
-        // has expired since. Skip damaged manifests, which would otherwise block collection forever. Read
+        // Spare the objects of saves after `anchor`: if this collection is overdue, a restore may refer to a
+        // save that has expired since. Skip damaged manifests, which would block collection forever. Read
         // only the first and last save of a generation, since the others need no further old objects.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =

@@ -1,7 +1,7 @@
 //! The entry of an isolated backend's user in `/etc/passwd` and `/etc/group`. Programs such as ssh and tmux
 //! take the home and the shell from there, not from the environment.
 
-/// The name of a user or group that has only a number.
+/// The name given to a user or group that has only a numeric id.
 pub const ACCOUNT_NAME: &str = "backend";
 
 /// The user that an isolated backend runs as, as it appears inside the sandbox.

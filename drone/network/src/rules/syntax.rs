@@ -1,4 +1,4 @@
-//! Pieces of `nft`'s language that both rulesets use.
+//! Pieces of `nft`'s language that the machine's and the router's rulesets both use.
 
 use std::net::IpAddr;
 

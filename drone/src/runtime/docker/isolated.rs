@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 /// The file in a backend's directory that is mounted at `/etc/resolv.conf`. The engine's own would name a
 /// resolver inside the engine, which is away during its restart and cannot be reached from gVisor.
 const RESOLV_CONF: &str = "resolv.conf";
-/// Bounds the number of temporary files, since even an empty one takes memory.
+/// A tmpfs gets one inode per this many bytes, since even an empty file takes memory.
 const BYTES_PER_INODE: u64 = 4096;
 
 /// Waits until the engine has been reached, and fails unless it is Docker.
@@ -28,7 +28,6 @@ pub(super) async fn require_docker(engine: &Engine) -> io::Result<()> {
     ))
 }
 
-/// Writes [`RESOLV_CONF`] into the backend's directory, and returns its path.
 pub(super) async fn write_resolv_conf(attached: &Attached, dir: &Path) -> io::Result<PathBuf> {
     let path = dir.join(RESOLV_CONF);
     tokio::fs::write(&path, attached.network.resolv_conf()).await?;

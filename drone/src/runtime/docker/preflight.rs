@@ -11,7 +11,7 @@ pub(super) const CONNECT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PreflightError {
-    /// The engine does not respond, so visibility is unknown.
+    /// The engine does not respond, so it is unknown whether its containers' processes are visible.
     #[error("--docker-socket {socket}: {source}")]
     Unreachable { socket: PathBuf, source: io::Error },
     #[error(

@@ -16,11 +16,10 @@ use tracing::{info, warn};
 
 /// The number of exited containers that are kept for their output.
 pub const ENDED_MAX: usize = 100;
-/// How long an exited container is kept for output archiving, which may be failing on a full disk.
+/// How long an exited container is kept until its output is archived, which may be failing on a full disk.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const LIST_MAX: Duration = Duration::from_secs(30);
-/// Limit on containers that are killed or removed concurrently.
 const CONCURRENCY_MAX: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +29,7 @@ struct OwnContainer {
     dir: Option<PathBuf>,
     /// The creation time, in Unix seconds.
     created: i64,
-    /// The mtime of the backend's directory, which dates its acknowledged end. `None` if it was removed.
+    /// When the backend's end was acknowledged, from the mtime of its directory. `None` if that was removed.
     settled: Option<SystemTime>,
     state: State,
     /// A task of this drone supervises the container.
@@ -83,7 +82,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     if runtime.config.prune_after.is_some() {
         runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
     }
-    // Skip backends that were supervised before or after the listing. The next sweep covers them.
+    // Skip backends that a task supervised before or after the listing. The next sweep covers them.
     let watched_after = runtime.watched();
     let seen: Vec<OwnContainer> = describe_all(runtime, list)
         .await?

@@ -64,7 +64,7 @@ impl Held for HeldProcesses<'_> {
         let backend = self.backend;
         match report {
             Report::Contained { init_pid } => {
-                // An adopted guard replays an old report, so the pid may have been reused since.
+                // An earlier drone's guard replays an old report, so the pid may have been reused since.
                 let is_gone = match guard {
                     GuardProcess::Adopted(guard) => guard.has_child(*init_pid).is_ok_and(|is_init| !is_init),
                     GuardProcess::Child(_) => false,
@@ -88,7 +88,7 @@ impl Held for HeldProcesses<'_> {
                 let main = pidfd(*pid).and_then(|fd| unsafe {
                     AsyncFd::register_with_interest(fd, Interest::READABLE).map_err(Into::into)
                 });
-                // Without the pidfd, the only harm is that a stopped guard keeps the key held.
+                // Carry on without the pidfd, which only reveals the backend's exit if the guard hangs.
                 self.main = main.inspect_err(|e| debug!(backend, "cannot watch the main process: {e}")).ok();
                 return self
                     .isolated_port
@@ -125,7 +125,7 @@ impl<'a> HeldProcesses<'a> {
 
     /// Kills the processes of a dead guard and waits for them. `is_adopted` marks an earlier drone's guard.
     pub(super) async fn end(mut self, is_adopted: bool) -> Left {
-        // An inherited guard's orphans do not become our children, so only their environment shows them.
+        // An adopted guard's orphans do not become our children, and can be found only by their environment.
         let may_miss = is_adopted && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,
@@ -140,7 +140,8 @@ impl<'a> HeldProcesses<'a> {
         if may_miss { Left::Unknown } else { Left::Nothing }
     }
 
-    /// Waits for the namespace's init, which is killed with its guard but exits only after all is reaped.
+    /// Waits for the PID namespace's init. It is killed with its guard, but exits only after all other
+    /// processes in the namespace are reaped.
     async fn wait_for_namespace(&self, init_pid: i32, fd: OwnedFd) {
         // SAFETY: an `OwnedFd` keeps the same open descriptor until it is dropped.
         let init = match unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) } {

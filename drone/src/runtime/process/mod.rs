@@ -74,13 +74,13 @@ pub struct ProcessRuntime {
     /// The backends' limit on open files, if it differs from the drone's.
     pub(crate) open_files: Option<OpenFiles>,
     /// The data directory, if it is hidden so that each backend sees only its own working directory. A
-    /// backend that cannot get this and a PID namespace is then not started.
+    /// backend is then started only if the hiding works and it gets a PID namespace.
     pub hidden: Option<PathBuf>,
-    /// True if `hidden` is set and the probes of hiding and of PID namespaces have succeeded.
+    /// True if `hidden` is set, and tests have shown that hiding it and PID namespaces both work here.
     pub contains: bool,
-    /// Whether a backend with limits may get a cgroup beside the drone's.
+    /// Whether a backend with resource limits may get a cgroup that is a sibling of the drone's own.
     pub(crate) sibling_cgroups: bool,
-    /// Backends get their `mount` below this directory. A backend user or isolation hides the rest of it.
+    /// The directory that holds backends' `mount`s. With a backend user or isolation, each sees only its own.
     pub(crate) mount_base: Option<PathBuf>,
     /// Every backend runs as this `USER[:GROUP]`.
     pub(crate) backend_user: Option<String>,
@@ -88,7 +88,7 @@ pub struct ProcessRuntime {
     pub(crate) same_machine: SameMachine,
     /// The mount point of backends' code, or `None` if they see it at its real path.
     pub(crate) code_at: Option<PathBuf>,
-    /// Whether guards listen for commands.
+    /// Whether guards accept requests to run commands in their backends. `--no-exec` turns this off.
     pub(crate) takes_commands: bool,
     /// The backends' network, with `--isolate-backends`.
     pub(crate) isolation: Option<Isolation>,
@@ -148,7 +148,7 @@ impl ProcessRuntime {
         Ok(Mounts { hidden_base: (hides_base || is_in_data_dir).then_some(base), own })
     }
 
-    /// Gives the backend its network, if this drone isolates, and keeps its key renewed meanwhile.
+    /// Gives the backend its own network, if backends are isolated, and keeps its key renewed meanwhile.
     async fn attach(
         &self,
         spec: &BackendSpec,
@@ -272,7 +272,7 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
-            // A root drone gives the files to root by default. Any other already owns what it downloaded.
+            // By default a root drone gives the files to root. A non-root drone already owns them.
             let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
             if let Some((files, user)) = spec.files.as_ref().zip(user) {
                 let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);

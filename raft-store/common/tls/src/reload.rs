@@ -18,7 +18,7 @@ const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// When [`Reload::reload`] reads the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reread {
-    /// Only if the files have changed, or the last attempt failed.
+    /// Reread the files only if they have changed, or if the last attempt failed.
     IfChanged,
     Always,
 }
@@ -95,7 +95,6 @@ fn version(path: &PathBuf) -> Option<Version> {
     Some(Version { inode: file.ino(), bytes: file.size(), modified: (file.mtime(), file.mtime_nsec()) })
 }
 
-/// Builds a `T` by reading the files.
 type Make<T> = Box<dyn Fn() -> Result<T, TlsError> + Send + Sync>;
 /// Decides whether a reloaded value (the second argument) may replace the current one (the first).
 type Vet<T> = Box<dyn Fn(&T, &T) -> Result<(), TlsError> + Send + Sync>;
@@ -113,7 +112,6 @@ pub(crate) struct Reloading<T> {
     last: Mutex<Attempt>,
 }
 
-/// An attempt to read the files.
 #[derive(Debug, PartialEq, Eq)]
 struct Attempt {
     versions: Vec<Option<Version>>,

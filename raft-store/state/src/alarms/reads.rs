@@ -94,7 +94,6 @@ pub impl<R: ReadState> View<R> {
         Ok(self.template(name)?.is_some_and(|template| template.first_version == template_id))
     }
 
-    /// Returns the number of a namespace's rows in `alarms`.
     fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
         let row = row_keys::pair(namespace, "");
         Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))

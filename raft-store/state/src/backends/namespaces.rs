@@ -71,7 +71,6 @@ pub(crate) fn index_backend(
     Ok(())
 }
 
-/// Undoes [`index_backend`] for a backend whose record is being deleted.
 pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecord) -> Result<(), StateError> {
     if cx.format_level < FORMAT_LEVEL_TENANTS {
         return Ok(());

@@ -74,7 +74,7 @@ pub(super) fn next_terminate_key(cx: &mut Context) -> (u64, u32) {
     (cx.at.index, sub)
 }
 
-/// Makes a backend [`Presence::Leaving`]. The caller writes the record.
+/// Marks a backend as [`Presence::Leaving`], so that its key is not renewed. The caller writes the record.
 pub(crate) fn mark_leaving(
     cx: &mut Context,
     id: &str,

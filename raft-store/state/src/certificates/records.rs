@@ -47,7 +47,6 @@ pub struct AcmeConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
     pub directory: String,
-    /// The contact address that is registered with the CA.
     pub email: String,
     /// The thumbprint of the account's key (RFC 7638), in base64url.
     pub thumbprint: String,
@@ -107,7 +106,7 @@ pub struct OrderProgress {
     pub failure: Option<OrderFailure>,
     /// The number of [refusals](FailureKind::is_refusal) since the last success.
     pub refusals: u32,
-    /// The number of failures other than refusals since the last success.
+    /// The number of failed attempts, other than refusals by the CA, since the last certificate was issued.
     pub setbacks: u32,
     /// When each recent unsuccessful order stops counting against the hourly limit. An order counts from its
     /// beginning, since a lease holder that dies reports no failure.
@@ -145,9 +144,9 @@ pub struct OrderFailure {
 pub enum FailureKind {
     /// The name does not resolve to the proxies, so the CA was not contacted.
     Precheck,
-    /// The CA or the DNS did not respond. A stored order is kept.
+    /// The CA or the DNS did not respond. Any pending order is kept, so that it can be resumed.
     Unreachable,
-    /// The CA refused the order. A stored order is dropped.
+    /// The CA refused the order. Any pending order is dropped.
     Refused,
     /// One of Holdfast's own rate limits on orders is reached.
     Limited,

@@ -6,7 +6,7 @@ use holdfast_tables::DAY_MS;
 pub const DRONE_KEEP_MS: u64 = DAY_MS;
 /// How long a drained drone's record is kept, so that the drain outlasts a repair of the machine.
 pub const DRAINED_DRONE_KEEP_MS: u64 = 30 * DAY_MS;
-/// How long an active drone keeps another process from taking its name, at most half the renewal interval.
+/// How long after its last contact a drone's name stays reserved. Capped at half the renewal interval.
 pub const NAME_HELD_MS: u64 = 5_000;
 /// Maximum number of lost incarnations that are stored per drone name. Beyond it, the oldest is evicted.
 pub const LOST_INCARNATIONS_MAX: usize = 100;

@@ -6,7 +6,6 @@ use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 /// The result of applying one command. Idempotency records store it, so its encoding is a stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
-    /// The command was applied and has no result.
     Done,
     /// Whether this entry formed the cluster.
     Formed(bool),
@@ -23,7 +22,6 @@ pub enum Outcome {
     Registered {
         drone_id: i32,
     },
-    /// Whether the command changed the state.
     Updated(bool),
     /// One outcome per state report, in order. Empty if the drone has a newer session.
     Reported(Vec<ReportOutcome>),
@@ -42,7 +40,7 @@ pub enum Outcome {
         token: u64,
         lease: LeaseConfig,
     },
-    /// Like [`Self::Acquired`] or [`Self::Found`], for a key with its own ttl.
+    /// The key has a custom ttl, and was [acquired](Self::Acquired) or [found held](Self::Found).
     HeldFor {
         holder: Holder,
         /// Whether the key was free.
@@ -108,7 +106,7 @@ pub enum Refusal {
     NoSuchBackend(String),
     #[error("there is no drone {0:?}")]
     NoSuchDrone(String),
-    /// Another incarnation has the drone's name and was recently active.
+    /// Another drone process has this drone's name and was recently active.
     #[error("another live drone has that name")]
     NameTaken,
     #[error("this Idempotency-Key was used for another request")]
@@ -256,14 +254,14 @@ pub enum ReportOutcome {
     /// The backend is alive but recorded as terminated or [leaving](crate::backends::Presence::Leaving). An
     /// order to kill it has been queued.
     Ended,
-    /// The backend belongs to another drone, data directory or fencing token. No order can be queued for it,
-    /// so the session sends one directly, as for [`Self::Unknown`].
+    /// The backend belongs to another drone, data directory or fencing token. No kill order can be queued for
+    /// it, so the drone's session sends one directly, as for [`Self::Unknown`].
     NotHolder,
     Unknown,
 }
 
 impl ReportOutcome {
-    /// Returns true if the session itself must order the drone to kill the backend, should it be alive.
+    /// Returns true if no kill order was queued, so the drone's session must send one for a live backend.
     pub fn is_foreign(self) -> bool {
         matches!(self, Self::NotHolder | Self::Unknown)
     }

@@ -10,7 +10,7 @@ pub struct KeyRules {
     pub keep: Option<Keep>,
     /// The key is suspended: neither the leader nor a key URL starts it.
     pub is_suspended: bool,
-    /// The key has `keep` only because its alarm has rung.
+    /// True if `keep` is set only because the key's alarm has rung, and not by an operator.
     pub is_by_alarm: bool,
 }
 
@@ -25,7 +25,7 @@ impl KeyRules {
         self.is_suspended || self.operators_keep().is_some()
     }
 
-    /// Returns the key's start queue and entry, if the leader should start it. `key` is its row key.
+    /// Returns the start queue and index entry of the key with row key `key`, if the leader should start it.
     pub fn due_entry(&self, key: &[u8]) -> Option<(StartQueue, Vec<u8>)> {
         if self.is_suspended {
             return None;
@@ -67,8 +67,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When a free kept key is started: at `at_ms`, or as soon as its template is newer than `version`. A key
-/// that cannot start with the current version has that number plus one, and so waits for the next version.
+/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. If
+/// the key cannot start with the current version, `version` is one higher, so it waits for the next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,

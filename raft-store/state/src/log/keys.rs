@@ -12,7 +12,8 @@ use holdfast_keys::{
 };
 use holdfast_tables::StateError;
 
-/// Returns the idempotency key that marks the lock request `claim` as withdrawn. No caller's key has a space.
+/// Returns the idempotency key that marks lock request `claim` as withdrawn. It contains a space, so it
+/// cannot clash with a caller's key.
 fn tombstone(claim: u128) -> String {
     format!("claim {claim:x}")
 }
@@ -36,7 +37,8 @@ pub(super) fn apply_managed_claim(
     attempt: u64,
 ) -> Result<Outcome, StateError> {
     let outcome = apply_claim(cx, lock, id, attempt)?;
-    // Mark the lock as managed on a retry too: the first attempt may predate the format level for that.
+    // Mark the lock as released by its own program (managed) on a retry too, since the first attempt may
+    // predate the format level that records this.
     if matches!(outcome, Outcome::Locked { .. }) {
         mark_managed(cx, &lock.key)?;
     }

@@ -51,7 +51,7 @@ impl<T: Extensible, C> Decode<C> for Required<T> {
     }
 }
 
-/// The version byte of a template's record that has a field of a later level.
+/// The version byte of a template's record that has fields beyond the frozen layout of format levels 1 and 2.
 const EXTENDED_TEMPLATE_VERSION: u8 = 2;
 
 impl SameAtAllLevels for TemplateRecord {}
@@ -131,7 +131,7 @@ pub(super) fn read_released(body: &[u8]) -> Result<(Proposal, usize), StateError
     }
 }
 
-/// Reads the fields of a variant and the rest of its proposal.
+/// Decodes one command's fields `T` and the idempotency key after them. Also returns the unread byte count.
 fn convert<T: Decode<()>>(
     rest: &[u8],
     command: impl FnOnce(T) -> Command,

@@ -35,7 +35,6 @@ pub impl<R: ReadState> View<R> {
         self.named_rows(Table::Certificates, limit)
     }
 
-    /// Returns each controller's member id with its list of proxies.
     fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
         let mut found = Vec::new();
         each_row(&self.0, Table::Proxies, Vec::new(), None, |key, value| {

@@ -113,7 +113,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
-    // A handover is sent to the leader's own URL, so a member that only its peers reach is an obstacle too.
+    // Handing leadership over needs the leader's own URL, so a member unreachable from here is an obstacle.
     handover_obstacles
         .extend(view.members.iter().filter_map(|it| unreported_problem(it, &findings, &views, &[])));
     let mut notes = Vec::new();
@@ -194,8 +194,8 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
         .collect()
 }
 
-/// Returns a problem of `member` that `findings` lacks: either one that the member reports itself, or that it
-/// is unreachable from here. The latter is not reported for members in `hidden`.
+/// Returns a problem of `member` that `findings` lacks: one that the member reports itself, or its being
+/// unreachable from here. Members in `hidden` are not reported as unreachable.
 fn unreported_problem(
     member: &MemberInfo,
     findings: &[Finding],
@@ -302,7 +302,6 @@ pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
     info.members.iter().find(|member| Some(member.id) == info.leader)
 }
 
-/// Returns member `id` as described in its own view.
 fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {
     views.get(&id)?.members.iter().find(|member| member.id == id)
 }

@@ -128,8 +128,8 @@ pub(crate) fn plain(error: CliError) -> CliError {
     }
 }
 
-/// Requests a save, and repeats the request while the backend is terminating and may still write. A
-/// controller itself waits for less than a grace period.
+/// Requests a save, and repeats the request while the backend is terminating and may still write. One request
+/// is not enough, since a controller waits for less than a grace period.
 async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
     let began = Instant::now();
     let request = FilesRequest::new(&of.name, &of.namespace);
@@ -171,7 +171,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A new backend cancelled the save. Ask again, since polling cannot show that it has saved.
+            // A new backend cancelled the save. Request another, as polling cannot show when it has saved.
             info = ask().await?;
         }
     }
@@ -265,7 +265,7 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
     let mut info = client.files(&of.name, &of.namespace).await;
     if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
-        // Wait for the backend's exit and final save. An error shows in the files' state or the next request.
+        // Wait for the backend's exit and final save. Ignore an error, which the next request will show.
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }

@@ -14,7 +14,7 @@ pub(super) async fn prevent(client: &Client, key: &KeyArgs) -> Result<String, Cl
     Ok(consequence(held.as_ref()))
 }
 
-/// Describes the effect of `keys prevent-renewal` on `held`. It blocks only starts by keep or a key URL.
+/// Describes the effect of `keys prevent-renewal` on the key `held`. A connect can still start that key.
 fn consequence(held: Option<&KeyInfo>) -> String {
     const SUSPENSION: &str = "Until allow-renewal, neither keep nor a key URL starts it.";
     match held {

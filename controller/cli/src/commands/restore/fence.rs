@@ -15,7 +15,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ControllerProbe {
     Unreachable,
-    /// The machine refuses the connection.
+    /// The machine refuses the connection, so no controller runs on it.
     Stopped,
     Running,
 }

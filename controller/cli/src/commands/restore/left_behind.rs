@@ -1,5 +1,5 @@
-//! Finds the changes that a machine would lose by `holdfast restore --join`. The first machine cannot do
-//! this, since it reads no other machine's state.
+//! Finds the changes that a machine would lose by `holdfast restore --join`. The machine that was restored
+//! first cannot do this, since it reads no other machine's state.
 
 use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
@@ -41,7 +41,7 @@ pub(super) async fn get_consent(
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // Do not keep the exported state: its extra heartbeats would make the next restore see it as diverged.
+    // Do not keep the exported state: it has later heartbeats, so the next restore would see it as diverged.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let checked = exported.map_err(|error| error.to_string()).and_then(|file| match file {
         Some(file) => Ok(Some((check(file.path()).map_err(|error| error.to_string())?, file))),
@@ -90,7 +90,8 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
     }))
 }
 
-/// Estimates the wall time of the restored state. `new` has only its cluster time, which `own` converts.
+/// Estimates the wall-clock time of the restored state `new`, which records only cluster time. This machine's
+/// state `own` has both times, and so gives the offset.
 fn restored_as_of(own: &Summary, new: &Summary) -> u64 {
     own.as_of.saturating_sub(own.cluster_time.saturating_sub(new.formed_at_ms.unwrap_or(new.cluster_time)))
 }

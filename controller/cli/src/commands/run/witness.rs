@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Longest expected delay between a sender's signal to this process and its signal to the witness.
+/// Longest expected delay between a sender's signalling this process and signalling the witness process.
 const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Blocking sleep after a signal, to let a preempted sender run. Tokio's timers are too coarse for it.
 const SENDER_GRACE: Duration = Duration::from_micros(100);
@@ -27,7 +27,7 @@ const SENDER_CHECK_EVERY: Duration = Duration::from_millis(1);
 pub(super) struct Witness {
     /// The witness `cat`, which exits when its input closes. If `None`, every signal is forwarded.
     process: Option<Child>,
-    /// Signals that earlier witnesses received and that are not yet matched with a signal to this process.
+    /// Signals that earlier witness processes received, not yet matched with a signal to this process.
     received: SigSet,
     /// Signals to this process that may need forwarding, without duplicates, each with its deadline.
     undecided: VecDeque<(Signal, Instant)>,
@@ -56,8 +56,8 @@ impl Witness {
         self.pid().and_then(|pid| pending_signals(pid).ok()).unwrap_or_else(SigSet::empty)
     }
 
-    /// Replaces a witness that was signalled before the command started, for example by `pkill cat`.
-    /// Otherwise the command would get that signal.
+    /// Replaces the witness process if it was signalled before the command started, as by `pkill cat`.
+    /// Otherwise that signal would be attributed to the command.
     pub(super) fn reset(&mut self) {
         if self.pending().iter().next().is_some() {
             self.process = spawn();
@@ -78,7 +78,7 @@ impl Witness {
     pub(super) async fn missed(&mut self) -> Signal {
         while let Some(&(signal, at)) = self.undecided.front() {
             while Instant::now() < at {
-                // Check the sender before the witness process, which then has every signal of an idle sender.
+                // Check the sender first: if it is idle, all its signals have reached the witness process.
                 let is_sender_done = is_idle(last_sender(signal as i32), SENDER_TIMEOUT);
                 if self.received.contains(signal) || self.pending().contains(signal) {
                     // Merge repeats until the deadline: timeout(1) signals its child and then the group.
@@ -91,7 +91,7 @@ impl Witness {
                 }
             }
             self.undecided.pop_front();
-            // Pending signals cannot be cleared from outside, so a new witness takes over.
+            // Another process's pending signals cannot be cleared, so replace the witness process.
             let next = spawn();
             self.received.extend(&self.pending());
             self.process = next;

@@ -1,4 +1,4 @@
-//! One run of `holdfast files backup`: copy, find what is missing, record a generation, collect, and scrub.
+//! One run of `holdfast files backup`: copies saves, records a generation, deletes garbage, and verifies.
 
 use super::check::finding;
 use super::index::{BackupGeneration, DAY_MS};
@@ -25,7 +25,7 @@ const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
 const READ_TIME_MAX: Duration = Duration::from_secs(10 * 60);
 /// How much a run verifies beyond the keys that are due, so that a small backup is always read in full.
 const EXTRA_BYTES_MAX: u64 = 16 << 20;
-/// The least that a key counts against [`EXTRA_BYTES_MAX`], which bounds the requests for small keys.
+/// Each key counts as at least this size against [`EXTRA_BYTES_MAX`], to bound the requests for small keys.
 const KEY_BYTES_MIN: u64 = 256 << 10;
 
 #[derive(Debug, Clone)]
@@ -232,7 +232,8 @@ impl<'a> BackupRun<'a> {
         Ok(survey)
     }
 
-    /// Verifies and repairs a key's saves. Damage in the latest fails every run; in an earlier, only one.
+    /// Verifies and repairs a key's saves. A damaged latest save fails every backup run. A damaged earlier
+    /// save fails only the run that finds the damage.
     async fn read(&self, key: &KeyStore, kept: &mut KeptSaves) -> Result<()> {
         let (namespace, name) = key.names();
         let source = self.source.store.key(namespace, name);
@@ -259,7 +260,7 @@ impl<'a> BackupRun<'a> {
         Ok(())
     }
 
-    /// Checks the controllers' backups. Removes damaged ones from their generations, and returns them.
+    /// Checks the controllers' backups. Drops damaged backups from their generations, and returns them.
     async fn check_controllers(&mut self) -> Result<Vec<u64>> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
@@ -359,7 +360,7 @@ impl<'a> BackupRun<'a> {
 
 async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)]) -> Result<KeySurvey> {
     let mut survey = KeySurvey { bytes: listing.iter().map(|(_, size)| size).sum(), ..KeySurvey::default() };
-    // Keep newer objects: they belong to an interrupted copy that the next run resumes.
+    // Keep objects newer than the latest save: they belong to an interrupted copy that the next run resumes.
     let largest = kept.largest_id();
     survey.garbage.extend(listing.iter().map(|(name, _)| *name).filter(|name| Some(name.save) < largest));
     for save in kept.newest_first() {

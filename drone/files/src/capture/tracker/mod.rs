@@ -63,7 +63,7 @@ const OPERATIONS_PER_DRAIN: u32 = 128;
 enum Task {
     /// Resolve a name in a directory to its inode.
     Name(Id, Name),
-    /// Compare an inode with its stamp.
+    /// Compare an inode's metadata on disk with the stamp recorded for it.
     Visit(Id),
 }
 
@@ -82,13 +82,14 @@ pub(crate) struct Changes {
     pub removed: Vec<SavedId>,
     /// The `removed` inodes that were the WAL of a SQLite database.
     pub removed_logs: BTreeSet<SavedId>,
-    /// True if more than a directory's mtime has changed.
+    /// True if there is a change to save. A new mtime on a directory is not enough.
     pub needs_save: bool,
     pub unread: BTreeSet<Id>,
     pub doubtful: BTreeSet<Id>,
     /// The files read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save that the mirror's saved ids refer to. It has the content of all files not listed above.
+    /// The save that the mirror's saved ids refer to. It has the content of every file that is not `unread`,
+    /// `doubtful` or `captured`.
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
@@ -110,7 +111,7 @@ pub(crate) struct Tracker {
     direct_writes: DirectWrites,
     pub mirror: Mirror,
     pub changes: Changes,
-    /// The time at which the directory equalled the save that it will first be compared with, if known.
+    /// When the directory last equalled the save that the first scan compares it with, if that is known.
     baseline: Option<Baseline>,
     /// True until the first scan is complete. Meanwhile, inodes older than `baseline` are not changes.
     is_first_scan: bool,
@@ -123,7 +124,7 @@ pub(crate) struct Tracker {
     renamed_in: BTreeSet<Id>,
     /// Counts the names added to or removed from the mirror.
     relinks: u64,
-    /// Counts the stamps that were seen to move, and the events about names.
+    /// Counts the observed changes of inodes' metadata, and the inotify events about names.
     moves: u64,
     operations: u32,
     purpose: Purpose,
@@ -169,7 +170,7 @@ impl Tracker {
 
     /// Records that the directory currently equals the last save. Blocks.
     pub fn set_baseline(&mut self) {
-        // Wait until the root's stamp is old enough to compare. A download changes the root last.
+        // Wait until any further change would alter the root's timestamps. A download changes the root last.
         rustix::fs::stat(&self.dir).ok().as_ref().and_then(Stamp::of).inspect(|stamp| stamp.outlast());
         self.baseline = stamp::has_trusted_times(&self.dir).then(Baseline::now);
         self.is_first_scan = true;
@@ -222,7 +223,7 @@ impl Tracker {
         disk_error("read", &self.dir, &self.mirror.path(id), error)
     }
 
-    /// Records an inode's current stamp, and returns true if it has changed.
+    /// Records an inode's current stamp (the metadata that reveals changes). Returns true if it has changed.
     fn observe(&mut self, id: Id, stamp: Stamp) -> bool {
         let known = std::mem::replace(&mut self.mirror[id].stamp, stamp);
         if known == stamp {
@@ -233,7 +234,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // During the first scan, a directory's mtime is the only evidence of a deletion.
+            // Ignore a directory's mtime except in the first scan, where only it reveals a deletion.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }

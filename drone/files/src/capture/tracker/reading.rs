@@ -34,9 +34,9 @@ use std::path::Path;
 
 /// Defined here because `libc` lacks it for some targets.
 const F_SETSIG: libc::c_int = 10;
-/// A read of a file in use rechecks the stamp after this many blocks, and aborts if it has moved.
+/// A read of a file in use rechecks its metadata after this many blocks, and aborts if that has changed.
 const BLOCKS_PER_CHECK: usize = 256;
-/// Flushing a file waits for the disk, so with more files than this a read lease is tried first.
+/// With more files than this, try a read lease to rule out writers before a flush, which waits for the disk.
 const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
@@ -48,7 +48,8 @@ pub(crate) struct WriterCache<'a> {
 }
 
 impl<'a> WriterCache<'a> {
-    /// Call this only when no stamp is [fresh](Stamp::is_fresh), so that one query holds for all files.
+    /// Call this only when no file has a [very recent](Stamp::is_fresh) timestamp, so that one query about
+    /// the writers holds for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -74,24 +75,25 @@ pub(crate) enum ReadMode<'a> {
     Compare,
     /// The writers are stopped. A read lease cannot disturb them, but flushing the file would take too long.
     Stop,
-    /// The writers are running. A read lease is tried on idle files, or on all if too many to flush.
+    /// The writers are running. A read lease is tried on idle files, or on all if they are too many to flush.
     Running { witness: &'a WriterCache<'a>, are_many: bool },
-    /// The writers are running. After its stamp settled, the file was found unmapped and write-protected.
+    /// The writers are running. The file was found not to be memory-mapped, and was write-protected, after
+    /// its timestamps became too old to hide a change.
     Unmapped { witness: &'a WriterCache<'a> },
 }
 
-/// A file whose stamp in the mirror was current when it was opened.
+/// An open file whose recorded metadata was current when it was opened.
 pub(crate) struct OpenFile {
     id: Id,
     file: File,
     is_watched: bool,
-    /// Whether to wait for the file's lock after the read, to catch a system call that sets its times last.
+    /// Whether to wait for the file's lock after the read, to catch a write that updates the timestamps last.
     waits_after_read: bool,
-    /// True if any write during the read moves the stamp, except a direct write.
+    /// True if any write during the read, except one with direct I/O, changes the file's timestamps.
     pub is_stable: bool,
-    /// True if any write during or after the read moves the stamp.
+    /// True if any write during or after the read changes the file's stamp (the metadata that is compared).
     pub is_trusted: bool,
-    /// True if the read is not trusted, but a later one might be once the backend has been paused.
+    /// True if this read may have missed a write, but a read after pausing the backend might be trusted.
     pub may_gain_by_stop: bool,
 }
 
@@ -106,14 +108,14 @@ impl OpenFile {
 }
 
 impl Tracker {
-    /// Waits until a change to any of `ids` would alter its stamp, if that takes only a clock tick.
+    /// Waits until any write to these files would alter their timestamps, if that takes only a clock tick.
     pub fn wait_out_stamps(&self, ids: &[Id]) {
         let latest = ids.iter().map(|&id| self.mirror[id].stamp).filter(|stamp| stamp.is_fresh());
         latest.for_each(|stamp| stamp.outlast());
     }
 
-    /// Returns the files to pass to [`Self::quiesce`] if the writers stay stopped long enough. Call this
-    /// while they are stopped, after a refresh.
+    /// Returns the files whose timestamps are too old to hide a change. Call this after a refresh, while the
+    /// backend is paused. If the pause then lasts long enough, pass the result to [`Self::quiesce`].
     pub fn quiescent(&self, ids: &[Id]) -> Vec<(Id, Stamp)> {
         let is_news = |id: &&Id| !self.mirror[**id].is_quiesced && !self.mirror[**id].stamp.is_fresh();
         ids.iter().filter(is_news).map(|&id| (id, self.mirror[id].stamp)).collect()
@@ -125,7 +127,8 @@ impl Tracker {
             .for_each(|(id, stamp)| self.mirror[id].is_quiesced |= self.mirror[id].stamp == stamp);
     }
 
-    /// Makes the next mapped write to these files move their stamps. Returns false if one can't be flushed.
+    /// Flushes these files, so that the next write through a memory mapping updates their timestamps. Returns
+    /// false if a file can't be flushed.
     pub fn write_protect(&mut self, ids: &[Id], pace: Pace<'_>) -> Result<bool> {
         let mut dirs = Dirs::new(&self.dir)?;
         for &id in ids {
@@ -236,7 +239,8 @@ impl Tracker {
         }
     }
 
-    /// Stops polling a file with known content if it has no writer. Returns false to defer the visit.
+    /// Tries to replace the polling of a file with an inotify watch, which needs the file to have no writer.
+    /// Its content must be known. Returns false to defer the visit.
     pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         self.unwatch(id);
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
@@ -250,7 +254,8 @@ impl Tracker {
         Ok(true)
     }
 
-    /// Returns true if inotify will report any further write first. The caller must then recheck the stamp.
+    /// Watches the file. Returns true if inotify will report an event before any further write. The caller
+    /// must then recheck the file's metadata.
     fn watch_file(&mut self, id: Id, file: &File) -> bool {
         self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
     }
@@ -258,12 +263,12 @@ impl Tracker {
 
 /// Waits for a call that holds the file's lock, such as a write through the page cache.
 fn wait_for_lock(file: &File) {
-    // XFS takes the lock for a read, and the other file systems for a seek. The results do not matter.
+    // Try both calls: XFS takes the file's lock for a read, others for a seek. The results do not matter.
     let _ = rustix::fs::seek(file, SeekFrom::Data(0));
     let _ = file.read_at(&mut [0], 0);
 }
 
-/// Waits for a write through the page cache, and makes the next write through any mapping fault.
+/// Waits for any write through the page cache, and flushes so that the next mapped write causes a page fault.
 fn finish_writes(file: &File) -> io::Result<()> {
     wait_for_lock(file);
     let flags =

@@ -24,8 +24,9 @@ pub enum FilesChange {
     /// store. For a record from a backup, `head` must be read after the wait for drones' unsaved files has
     /// ended, since the home drone may add a final save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
-    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. For an open
-    /// record from a backup, the home drone also commits a stored save that [`Save::outdates`] the record.
+    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. If an open
+    /// record came from a backup, the home drone also uses this to commit a save that it found in the store,
+    /// and that [outdates](Save::outdates) the record.
     Commit { parent: Option<SaveId>, save: Save },
     /// Opens the record with the calling drone as its home, under a new token and without a backend. The
     /// drone has unsaved files from an earlier store epoch, or an intact copy of a damaged head save.
@@ -35,12 +36,12 @@ pub enum FilesChange {
     SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
     /// An object of the save `head` is missing or corrupt.
     Damaged { head: SaveId },
-    /// The garbage collection up to the save `anchor` is done. A retained save expires in `again_in_ms`.
+    /// Garbage collection up to the save `anchor` is done. The next retained save expires in `again_in_ms`.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// The home drone of a current record found its working copy open after a reboot. The copy has all of
-    /// `head`, but may lack later, unacknowledged writes. Must precede any other change that relies on it.
+    /// After a reboot, the home drone of a current record found its working copy open. The copy has all of
+    /// `head`, but may lack later, unacknowledged writes. Must precede any change that relies on the copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
     /// Closes the record without a save, since the working copy still equals the head save. The copy's
     /// [`super::Note`] must be durably closed, or a restored cluster would treat the copy as unsaved. No save
@@ -53,7 +54,7 @@ pub enum FilesChange {
 pub enum Verdict {
     /// The change has been applied, by this attempt or an earlier one.
     Done,
-    /// The change was made for a stale record or epoch. The caller must read them and decide again.
+    /// The change was based on a stale record or store epoch. The caller must reread both and decide again.
     Changed,
     /// Another drone may still bring newer files. The caller must retry after a pause.
     Wait,
@@ -78,13 +79,14 @@ pub struct Holding {
 pub enum Handover {
     /// Some drones have not handed over their unsaved files, and the deadline has not passed.
     Pending,
-    /// The deadline has passed, and some drones have not handed over files. They may have any key's writes.
+    /// Some drones have missed the deadline to hand over unsaved files, and may have writes of any key.
     Overdue,
     /// Every known drone has handed over its files, so a key without a final save ran on an unknown drone.
     Complete,
     /// Every known drone has handed over its files, except for drones that an operator has given up.
     GivenUp,
-    /// The deadline has passed, and the format level is too low to tell the other cases apart.
+    /// The deadline for drones to hand over unsaved files has passed, but the format level is too low to
+    /// track which drones have done so.
     Unchecked,
 }
 
@@ -99,14 +101,12 @@ pub struct ChangeContext {
     pub caller: Option<Home>,
     /// The newest save format that the drone reads or, for an operator, that the format level allows.
     pub caller_format: SaveFormat,
-    /// Whether the key has any holder.
     pub is_held: bool,
     pub holding: Option<Holding>,
     pub home: HomeState,
 }
 
 impl FilesChange {
-    /// Returns the save that this change makes the head, if any.
     pub fn new_head(&self) -> Option<Save> {
         match *self {
             Self::Commit { save, .. } | Self::Replace { save, .. } => Some(save),
@@ -129,8 +129,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at `store`, which has its head save and a later epoch. A record from an old epoch
-    /// stays non-current. An open record keeps its home drone, which then saves to the new store.
+    /// Points the record at `store`, which has its head save and a later epoch. A record from before
+    /// `from_epoch` stays outdated. An open record keeps its home drone, which then saves to the new store.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -143,11 +143,11 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Carry `abandoned` into the new epoch, since responses may still be waiting for lost writes.
+            // Carry `abandoned` into the new epoch, so that responses waiting for lost writes still fail.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
-            // Reset the problem, so that no drone claims the key because of the old store's failures.
+            // Reset the save problem, or the old store's failures could let another drone take the key.
             let message = message(&format!("the key has moved, and is saved once its drone uses {store}"));
             self.save_problem =
                 Some(SaveProblem { kind: SaveProblemKind::Pending, message, since_ms: now_ms, claim: None });
@@ -277,7 +277,7 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // Fence a retry if the working copy was lost: only a later token can record that loss.
+            // Refuse a retry if the working copy was lost: only a later fencing token can record that.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -287,7 +287,8 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // The request may predate the `Missing` report. A reappeared working copy must be saved first.
+            // The request may predate the report that the working copy is missing. If the copy has
+            // reappeared, it must be saved before the key starts.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -299,7 +300,7 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // The key may have unsaved writes on a drone that was given up, so `Wait` records a loss.
+                // A given-up drone may have unsaved writes of the key, so `OnLoss::Wait` records a loss.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -387,8 +388,8 @@ impl FilesRecord {
         self.raise_format(now);
     }
 
-    /// Raises the record's format to the newest that the caller reads. The caller is about to write saves, or
-    /// has found saves that a restored record does not know, and either may have that format.
+    /// Raises the record's save format to the newest that the caller reads. The caller is about to write
+    /// saves, or has found saves that a restored record does not know. Such saves may have that format.
     fn raise_format(&mut self, now: &ChangeContext) {
         self.format = self.format.max(now.caller_format);
     }

@@ -21,9 +21,9 @@ pub struct FilesRecord {
     pub home: Option<Home>,
     /// The record is *open*: the home drone may have writes that the last committed save lacks.
     pub is_open: bool,
-    /// Writers up to this generation may have lost unsaved writes. Later ones are saved or on the home drone.
+    /// Backends up to this generation may have lost writes. Later writes are saved or on the home drone.
     pub abandoned: Generation,
-    /// A given-up drone could still upload the store's newest save, so a new save must precede any start.
+    /// A new save must precede any start, or a given-up drone's late upload could be the store's newest.
     pub needs_marker: bool,
     /// A stored object of the last committed save is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
@@ -107,7 +107,7 @@ pub enum SaveProblemKind {
     TooLarge,
     /// The key's home drone has no usable working copy.
     Missing,
-    /// The home drone can reach the store but has not saved yet. The key stays, as no drone would do better.
+    /// The home drone reaches the store but has not saved yet. The key stays there: no drone would do better.
     Pending,
 }
 
@@ -121,8 +121,8 @@ pub struct Loss {
 }
 
 /// A scheduled garbage collection. From `at_ms` on, objects older than the save `anchor` may be deleted,
-/// unless it or a save that it retains needs them. `anchor` was the latest save at least an hour earlier, and
-/// no save older than the latest can be committed.
+/// unless `anchor` or a save that it retains needs them. This is safe because `anchor` was the latest save at
+/// least an hour earlier, and no save older than the latest can be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Collection {
     pub at_ms: u64,
@@ -214,7 +214,8 @@ impl FilesRecord {
         on_loss == OnLoss::Resume && self.has_save_problem(SaveProblemKind::Failing)
     }
 
-    /// Returns where the key may start. `can_start` and `has_failed` (last start) are about its home drone.
+    /// Returns where the key may start. `can_start` says whether its home drone can start it now, and
+    /// `has_failed` whether the last start there has failed.
     pub fn start_scope(
         &self,
         on_loss: OnLoss,
@@ -230,7 +231,8 @@ impl FilesRecord {
         match (can_start, has_failed) {
             (true, false) => StartScope::OnlyAtHome,
             _ if self.may_be_claimed(on_loss) => StartScope::Anywhere,
-            // Retry on the home drone only if it cannot save. Otherwise its final save will free the files.
+            // Retry a failed start on the home drone only if that drone cannot save. Otherwise wait for its
+            // final save, after which the key can start anywhere.
             (true, true) if self.save_problem.is_some() => StartScope::OnlyAtHome,
             _ => StartScope::Unavailable,
         }

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub(super) struct KeyFindings {
     pub(super) namespace: String,
     pub(super) name: String,
-    /// The last save that the state knows of.
+    /// The key's last save according to the controllers' state.
     pub(super) known: Option<Save>,
     /// The save that the key would start from. Every byte of it was verified, unless it is a deletion.
     pub(super) save: Option<Save>,
@@ -34,7 +34,7 @@ pub(super) struct RehearsedKey {
     #[serde(flatten)]
     pub(super) found: KeyFindings,
     pub(super) fate: KeyFate,
-    /// Whether the key loses more than the age of the backup explains.
+    /// Whether saves of the key are damaged, or are missing although they predate the last backup run.
     pub(super) faulty: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) fn judge(found: KeyFindings, last_run_ms: Option<u64>) -> RehearsedKe
         (None, true) if is_damaged || with_files(found.known).is_some() => KeyFate::Missing,
         (None, _) => KeyFate::Empty,
     };
-    // The backup must have a save made before its last run. `sequence` is the save's creation time.
+    // A save is due in the backup if it predates the last backup run. `sequence` is its creation time.
     let was_due = |save: &Save| last_run_ms.is_none_or(|run_ms| save.id.sequence < run_ms);
     let faulty = is_damaged
         || (fate == KeyFate::Missing && found.known.as_ref().is_some_and(was_due))
