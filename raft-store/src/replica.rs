@@ -43,7 +43,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member counts as unreachable after this multiple of its normal time without an acknowledgement.
+/// A member counts as unreachable once it is silent for this multiple of the normal gap between its replies.
 const IN_TOUCH_FACTOR: u32 = 4;
 
 pub type Metrics = RaftMetrics<TypeConfig>;
@@ -223,7 +223,7 @@ impl Replica {
         id == self.id() || has_answered(metrics, &self.endpoint, id, recent)
     }
 
-    /// Like [`Self::answers`], but tolerates a short stall of member `id`.
+    /// Returns whether member `id` responds. Unlike [`Self::answers`], tolerates a short stall.
     pub fn is_in_touch(&self, metrics: &Metrics, id: u64) -> bool {
         self.answers_within(metrics, id, self.election.recent(id) * IN_TOUCH_FACTOR)
     }

@@ -44,7 +44,7 @@ impl CaOrder {
         if self.name.starts_with("*.") { ChallengeType::Dns01 } else { ChallengeType::Http01 }
     }
 
-    /// Returns the response to serve, or `None` if the CA needs no validation or reuses a recent one.
+    /// Returns the challenge response to serve, or `None` if the CA needs no new validation of the name.
     pub async fn challenge(&mut self) -> Result<Option<ChallengeResponse>, AcmeError> {
         if self.order.state().status != OrderStatus::Pending {
             return Ok(None);

@@ -44,7 +44,7 @@ pub enum FilesQuery {
     /// Writes a save to the built-in store and commits it. The controller must have announced `small_saves`.
     /// After [`Verdict::Wait`] the drone must upload the save itself and commit it with [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// Asks for some keys with unsaved or damaged files at this drone whose last writer no longer holds them.
+    /// Asks for some keys with unsaved or damaged files at this drone, whose writer has lost the key.
     Unsaved {},
     /// Asks for some of the store's keys whose old saves are due for garbage collection.
     Collections {},
@@ -123,7 +123,7 @@ pub enum FilesJob {
     Save {
         /// The key.
         key: KeyConfig,
-        /// The backend's token.
+        /// The backend's fencing token.
         token: u64,
     },
     /// Lists the saves that can be restored, newest first.
@@ -135,7 +135,7 @@ pub enum FilesJob {
     Restore {
         /// The key.
         key: KeyConfig,
-        /// The token of the lock that the controller holds.
+        /// The fencing token of the controller's lock on the key.
         token: u64,
         /// The save to restore; defaults to the last one.
         save: Option<SaveId>,
@@ -144,10 +144,10 @@ pub enum FilesJob {
     Delete {
         /// The key.
         key: KeyConfig,
-        /// The token of the lock that the controller holds.
+        /// The fencing token of the controller's lock on the key.
         token: u64,
     },
-    /// Makes this cluster the store's owner, unless it is: records a new epoch in the store, then in the log.
+    /// Takes ownership of the store, if not yet owned: writes a new epoch to the store, then to the Raft log.
     TakeOver {},
     /// Copies another key's save to `key`. Returns the new save for the controller to commit, or nothing if
     /// the store already has files of `key`. Only drones that read save format 2 support this job.
@@ -161,7 +161,7 @@ pub enum FilesJob {
         /// The save.
         save: SaveId,
     },
-    /// Before the built-in store is taken over, uploads the drone's local copies of saves that it has lost.
+    /// Uploads the drone's local copies of saves that the built-in store has lost, before a take-over.
     Rescue {},
 }
 

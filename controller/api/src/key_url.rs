@@ -91,7 +91,7 @@ impl Verb {
 }
 
 impl<'a> Question<'a> {
-    /// Parses a question. Returns `None` if `text` is a plain connection token.
+    /// Parses `VERB/HOST/TOKEN`. Returns `None` if `text` is a plain connection token.
     pub fn parse(text: &'a str) -> Option<Self> {
         let (verb, rest) = text.split_once('/')?;
         let verb = [Verb::Start, Verb::Find, Verb::Check].into_iter().find(|known| known.text() == verb)?;

@@ -84,7 +84,7 @@ pub struct TokenHolder {
     /// The user to whom the token was issued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Identifies the access token that requested the token.
+    /// Identifies the access token with which this token was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// The log index at which the token was issued.
@@ -265,7 +265,7 @@ pub enum NoRoute {
     Ended,
     /// The token belongs to another key's URL.
     WrongHost,
-    /// The key is held with another tag, or is held or kept running, but not with the URL's template.
+    /// The key is held with another tag, or it is held or kept running without the URL's template.
     Held,
     /// The key is free, and an operator has suspended its starts.
     Suspended,
@@ -326,7 +326,7 @@ pub enum MessageToDns {
     TxtRecordResponse {
         /// The cluster of the request.
         cluster: String,
-        /// `null` if there is no record.
+        /// The TXT record's value; `null` if there is no record.
         txt_value: Option<String>,
     },
 }

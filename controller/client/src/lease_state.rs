@@ -1,5 +1,3 @@
-//! The state and deadlines of a lease.
-
 use holdfast_api::lock::LockLease;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -24,7 +24,7 @@ const CHECKSUM_ATTRIBUTE: &str = "user.holdfast.xxh3";
 /// After each piece the writer pauses for as long as the piece took, up to `REST_MAX`.
 const PIECE_BYTES: usize = 256 << 10;
 const REST_MAX: Duration = Duration::from_millis(5);
-/// The cap on the reserve: the tenth of the file system's bytes and inodes that the replica leaves free.
+/// The replica leaves a tenth of the file system's bytes and inodes free, but at most this much.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 const RESERVE_INODES_MAX: u64 = 50_000;
 
@@ -37,7 +37,7 @@ pub(crate) struct Disk {
 pub(crate) struct Space {
     /// The free bytes beyond the reserve. 0 if either bytes or inodes are down to their reserve.
     pub room_bytes: u64,
-    /// The smaller free space for large objects, so that one oversized upload cannot block other keys.
+    /// The free space that large objects may use. It is less, so that a huge upload cannot block other keys.
     pub bulk_room_bytes: u64,
     /// The part of `room_bytes` that only small objects may use.
     pub small_only_bytes: u64,
@@ -135,7 +135,7 @@ impl Disk {
         self.folders().iter().all(|folder| folder.is_dir())
     }
 
-    /// Counts the keys' folders by link count, if the file system keeps one. Holdfast never removes them.
+    /// Counts the keys' folders, which are never removed. Uses their parent's link count, if there is one.
     pub fn count_key_folders(&self) -> io::Result<Option<u64>> {
         Ok(self.root.join(KEYS).metadata()?.nlink().checked_sub(2))
     }
@@ -147,7 +147,7 @@ impl Disk {
         devices.take_while(|(_, above)| *above == device).last().map_or(nearest, |(path, _)| path).to_owned()
     }
 
-    /// Identifies `keys/` by inode number and creation time, since the number may recur on another disk.
+    /// Identifies the directory `keys/`. Mixes in its creation time, since inode numbers recur across disks.
     pub fn inode(&self) -> io::Result<u64> {
         let keys = self.root.join(KEYS).metadata()?;
         let created = keys.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -207,7 +207,7 @@ impl Disk {
         let file = File::open(&incoming.path).ok()?;
         // Compare inodes, because a repair may have replaced `twin` between the link and the read.
         let is_same = file.metadata().ok()?.ino() == self.root.join(twin).metadata().ok()?.ino();
-        // Refresh the modification time, or the collector would take an old pack for an abandoned upload.
+        // Touch the file, or garbage collection would take an old pack for an abandoned upload.
         file.set_modified(SystemTime::now()).and_then(|()| file.sync_all()).ok()?;
         is_same.then_some(incoming)
     }
@@ -222,7 +222,7 @@ impl Disk {
             create_directory(target.parent().unwrap_or(&self.root))?;
             fs::rename(&incoming.path, &target)?;
         }
-        // A rename onto another link of the same file leaves both names.
+        // If both names link to the same file, `rename` leaves the old name in place, so it may need removal.
         incoming.is_gone = replaced.is_none();
         Ok(replaced)
     }
@@ -250,7 +250,7 @@ impl Disk {
         sync_directory(&self.root.join(KEYS))
     }
 
-    /// Verifies the whole file and returns the range. A device error counts as damage.
+    /// Verifies the whole file's checksum, and returns the bytes in `range`. A device error counts as damage.
     pub fn read(&self, path: &str, range: Range<u64>) -> io::Result<Option<DiskObject>> {
         let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
         let size = file.metadata()?.len();

@@ -26,7 +26,7 @@ const FETCHES_MAX: usize = 8;
 const COOLDOWN_FACTOR: u32 = 1;
 const LIVE_COOLDOWN_FACTOR: u32 = 4;
 const REST_MAX: Duration = Duration::from_millis(500);
-/// How long after a client's save fetches use the longer pause, since more saves are expected.
+/// For this long after a client uploads a save, pauses between fetches are longer, as more saves are likely.
 const LIVE_WINDOW: Duration = Duration::from_secs(1);
 
 pub(crate) struct FetchContext {
@@ -59,8 +59,8 @@ impl FetchContext {
         let send = |member| {
             let reply =
                 self.peers.request(member, request.clone(), Bytes::new()).map(move |reply| match reply {
-                    // Distrust "not found" from a member's replaced directory: its old one may have passed
-                    // the object to a replica that was asked earlier.
+                    // Distrust "not found" from a member whose directory was replaced. The old directory may
+                    // have had the object, and passed it to a replica that this search has already asked.
                     Ok((Reply::Lacks(directory), _)) if !voters.knows(ReplicaId { member, directory }) => {
                         Err(ReplicaError::Busy("its --files-dir is not on record yet".into()))
                     }

@@ -1,4 +1,4 @@
-//! Checks a newly opened directory against its marker file. It serves meanwhile, but counts as incomplete.
+//! Checks a newly opened directory against its marker file. Meanwhile, it serves but counts as incomplete.
 //!
 //! Every object must be checked, since any may have been lost while the controller was stopped. Handing a job
 //! to a disk thread costs more than checking a small key, so each job takes many keys.
@@ -26,7 +26,7 @@ const PREFIX_BYTES: u64 = 16 << 10;
 const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Corrects the size in the marker file, and rechecks every key if a save that it vouches for is missing.
+/// Corrects the size in the marker file. If a save that the marker claims is missing, rechecks every key.
 pub(crate) async fn inspect(completer: &Completer) {
     let own = &completer.own;
     until_done(own, async || {
@@ -39,7 +39,7 @@ pub(crate) async fn inspect(completer: &Completer) {
         let state = own.state.lock();
         (state.contents.bytes() != state.marker.bytes, state.marker.complete)
     };
-    // A changed size alone proves no loss, since a crash causes that too, so check the saves.
+    // The directory's size also differs from the recorded one after a crash, so check for lost saves.
     if has_changed
         && complete > 0
         && !planted(Bug::EmptyDiskIsComplete)
@@ -96,7 +96,7 @@ pub(crate) async fn measure(own: &Arc<ReplicaDirectory>, paths: &[String]) -> Re
 }
 
 async fn has_saves_up_to(completer: &Completer, complete: u64) -> Result<bool> {
-    // Catch up first: an older state could require saves that this replica has rightly collected.
+    // Catch up with the Raft log first: an older state could require saves that were rightly deleted since.
     completer.raft.catch_up().await.map_err(ReplicaError::Busy)?;
     let mut after = None;
     loop {
@@ -118,7 +118,8 @@ async fn has_saves(completer: &Completer, keys: &[(KeyConfig, RequiredSave)]) ->
         let Some(head) = required.save else { continue };
         heads.push((key, head.id));
         for save in completer.raft.protected_saves(key)? {
-            // A checkpoint or undo save may be lost everywhere, so only rewind the progress to search for it.
+            // A missing checkpoint or undo save may be lost on every replica, so it does not fail this check.
+            // Only rewind the recorded progress, so that the save is searched for again.
             if completer.find_complete(key, save).await?.is_none() {
                 let marker = &mut completer.own.state.lock().marker;
                 marker.complete = marker.complete.min(required.index.saturating_sub(1));

@@ -1,4 +1,4 @@
-//! Shares a [`KeyState`] between tasks, with waits for its steps and permits that are safe to cancel.
+//! Shares a [`KeyState`] between tasks, which can wait for each other's operations in a cancel-safe way.
 
 use crate::key_state::{Completion, KeyState};
 use parking_lot::Mutex;
@@ -21,7 +21,7 @@ pub(crate) enum KeyStep {
 pub(crate) struct KeyPermit(Arc<KeyWork>, KeyStep);
 
 impl KeyWork {
-    /// Repeats `attempt` whenever a step has ended, until it succeeds. Cancel-safe.
+    /// Calls `attempt` until it succeeds, again each time another operation on the key ends. Cancel-safe.
     pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut KeyState) -> Option<T>) -> T {
         loop {
             let ended = self.step_ended.notified();

@@ -30,13 +30,13 @@ const TICK: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often changed progress is written to the marker. The write also detects a recovered disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// The back-off between requests for former owners' claims, since the member that has them may be down.
+/// The back-off when asking other members for former store owners' claims. The one that has them may be down.
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Proposes this member's directory id whenever it differs from the id that the log records.
 pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option<&ReplicaDirectory>) {
     loop {
-        // Leave a directory that cannot be opened on record, since it may come back intact.
+        // If the directory cannot be opened, leave its id in the Raft log, since it may come back intact.
         let directory = own.map(ReplicaDirectory::directory).transpose();
         if let Ok(directory) = directory
             && let Err(error) = register(raft, directory).await
@@ -50,7 +50,7 @@ pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option
 async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = raft.id();
     let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
-    // A new member does not know the voters until it has caught up.
+    // Wait until a new member has caught up, since the command needs the list of voters.
     if recorded != directory && raft.view().cluster()?.is_some() {
         let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
         raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
@@ -104,7 +104,7 @@ fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
     Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
 }
 
-/// Returns the size of a directory without a marker file once it is stable: an `rm -r` may be running.
+/// Measures a directory without a marker file, waiting until its size is stable in case `rm -r` is running.
 fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     let bytes = disk.measure()?;
     let earlier = std::mem::replace(&mut own.state.lock().unmarked_bytes, bytes);
@@ -114,7 +114,8 @@ fn settled_size(own: &ReplicaDirectory, disk: &Disk) -> io::Result<u64> {
     Err(io::Error::other(format!("it has no {COPY_MARKER}, and opens once its files stop changing")))
 }
 
-/// Locks the directory and writes its marker, unless it is refused. `logged` comes from the log. Blocks.
+/// Locks the directory and writes its marker file, unless the directory must not be used. `logged` is what
+/// the Raft log says about it. Blocks.
 fn open_directory(
     own: &ReplicaDirectory,
     disk: &Disk,
@@ -175,7 +176,7 @@ fn open_directory(
         Some(found) if found == marker => found,
         found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {
             Ok(()) => marker,
-            // A read-only disk still serves reads, even if its marker has no inode yet.
+            // A read-only disk must still serve reads, so accept a marker that only lacks the `inode` field.
             Err(error) => found.filter(|found| *found == Marker { inode: 0, ..marker }).ok_or(error)?,
         },
     };
@@ -268,7 +269,7 @@ impl<'a> Maintenance<'a> {
                 continue;
             }
             checked_at = Instant::now();
-            // Write a changed size promptly, because the size reveals a partial clone of the directory.
+            // Write a changed size promptly: a partial copy of the directory is detected by its size.
             let is_due = written_at.elapsed() >= WRITE_INTERVAL || marker.bytes != written.bytes;
             let writes = is_urgent || has_failed || (marker != written && is_due);
             if writes {
@@ -329,7 +330,7 @@ impl<'a> Maintenance<'a> {
             *caught_up_at = record.last_index();
         }
         let state = &mut *self.completer.own.state.lock();
-        // Use `marker.complete`, which stops before a lost save, since another directory may yet have it.
+        // A replica that lacks a lost save is not complete, since another directory may still have it.
         let was_complete =
             state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
         state.marker.voters =
@@ -359,7 +360,8 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     if consent.exists() {
         own.state.lock().marker.is_unannounced = false;
         if !written.is_unannounced {
-            // Remove the operator's consent file, or it would cover a later loss. Other writes report errors.
+            // The operator's consent to a new directory is used up. Remove it, or it would also cover a later
+            // loss. Ignore a failure, since other writes report disk errors.
             let _ = std::fs::remove_file(consent);
         }
     }
@@ -392,7 +394,7 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
-/// Copies former owners' claims to the store, which identify a backup of the files as belonging to it.
+/// Copies former owners' claims into this replica. They show that a backup of the files is of this store.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {

@@ -1,5 +1,3 @@
-//! The flags of `holdfast-proxy`.
-
 use crate::http::trusted::parse_network;
 use crate::limits::Limits;
 use clap::{Parser, ValueEnum};
@@ -129,7 +127,6 @@ impl Config {
         Limits { hold, hold_navigation: limits.hold_navigation.min(hold), ..limits }
     }
 
-    /// Returns `--name`, or else a random name.
     pub(crate) fn name(&self) -> String {
         self.name.clone().unwrap_or_else(|| format!("{NAME_PREFIX}-{:016x}", rand::random::<u64>()))
     }

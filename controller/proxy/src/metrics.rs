@@ -1,5 +1,3 @@
-//! The proxy's Prometheus metrics.
-
 use hyper::StatusCode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

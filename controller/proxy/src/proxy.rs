@@ -34,7 +34,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The state that all connections of a proxy share.
 pub(crate) struct Proxy {
     pub(crate) cluster: String,
     /// The cluster's other hosts, after a change of its domain.

@@ -14,7 +14,7 @@ const KEEP_FOR: Duration = Duration::from_secs(5 * 60);
 const REPLACE_AFTER: Duration = Duration::from_secs(30);
 /// A request that its client abandons counts as a failure only after this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
-/// Maximum length of what a failure is recorded for. The longest is a route lookup: verb, host and token.
+/// Maximum length of a failed request's recorded target. The longest is a route lookup: verb, host and token.
 const TARGET_BYTES_MAX: usize = TOKEN_BYTES_MAX + 300;
 
 struct Streak {
@@ -34,7 +34,8 @@ fn name_of(target: &str) -> &str {
     Question::parse(target).map_or(target, |question| question.host)
 }
 
-/// Returns whether `own` is a cluster fault: a 5xx that is not deliberate, and that only a valid token gets.
+/// Returns whether the proxy's `own` error is the cluster's fault: a 5xx that is not deliberate, and that
+/// only a request with a valid token can get.
 fn is_failure(own: ProxyError) -> bool {
     own.status() >= StatusCode::INTERNAL_SERVER_ERROR
         && !matches!(

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Maximum restarts of the idle timer per idle limit. Bounds the log entries for a popular key.
 const RESTARTS_PER_LIMIT: u64 = 10;
-/// How long a connect waits for the restart to commit. Reads can work while writes do not.
+/// How long a connect waits for its restart of the idle timer to commit. Writes can stall while reads work.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Restarts a backend's idle timer. The caller must then reread the key: the backend is either terminating or
@@ -20,7 +20,7 @@ pub(super) async fn restart(app: &App, plan: &Plan, backend_id: String) -> Resul
     Ok(())
 }
 
-/// Like [`restart`], for a connect with an `Idempotency-Key`. Skips it if the local state shows no need.
+/// Restarts the idle timer for a connect with an `Idempotency-Key`, unless the local state shows no need.
 pub(super) async fn restart_before_proposal(
     app: &App,
     plan: &Plan,

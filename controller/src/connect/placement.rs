@@ -13,7 +13,7 @@ use holdfast_tables::StateError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// With less wait time left, a connect does not wait for a save to move its key off a crowded drone.
+/// A connect waits for a save that lets its key leave a crowded drone only if it has this much time left.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.

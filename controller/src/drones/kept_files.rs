@@ -20,7 +20,7 @@ pub struct KeptFiles<'a, R: ReadState> {
 }
 
 impl<'a, R: ReadState> KeptFiles<'a, R> {
-    /// Returns `None` if the template has no files.
+    /// Prepares the checks for the keys of `template`. Returns `None` if the template has no files.
     pub fn of(
         view: &'a View<R>,
         name: &'a str,
@@ -49,7 +49,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             && self.view.owned_files_store(&record.store)?.is_some())
     }
 
-    /// Counts the kept-running keys that are down, but have usable files in a store that `is_offered`.
+    /// Counts the keys that should be running but are not, and have usable files in an offered store.
     pub fn count_awaiting_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
         let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()

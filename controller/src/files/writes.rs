@@ -1,7 +1,7 @@
 //! Tells a proxy whether a backend's writes are saved, so that it may acknowledge them.
 //!
-//! The local state suffices even if it lags. A "yes" comes from a record that says [`Writes::Saved`], which
-//! is final, or from a drone that has committed a save, which the log has fenced.
+//! A lagging local state cannot cause a wrong "yes". That needs either a record that says [`Writes::Saved`],
+//! which is final, or a drone's save whose fencing token the Raft log has accepted.
 
 use super::status::held_by;
 use crate::app::App;
@@ -23,7 +23,6 @@ use tokio::time::{sleep, timeout};
 const POLL: Duration = Duration::from_millis(50);
 const BACKOFF: Backoff = Backoff::from_ms(10, 500);
 
-/// The next step of a request that waits for a save.
 #[derive(Debug, PartialEq)]
 enum NextMove {
     Respond { saved: bool },
@@ -41,7 +40,8 @@ pub fn save_token(backend: &BackendRecord) -> Option<u64> {
     matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token)
 }
 
-/// Waits until the backend's writes so far are saved. False on timeout or loss. `cluster` is the proxy's.
+/// Waits until the backend's writes so far are saved. Returns false on a timeout, or if they are lost.
+/// `cluster` is the cluster of the proxy that asks.
 pub async fn are_saved(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, Failure> {
     let within = Duration::from_millis(request.timeout_ms.min(SAVE_TIMEOUT_MS_MAX));
     timeout(within, wait(app, cluster, request)).await.unwrap_or(Ok(false))
@@ -108,7 +108,7 @@ fn next_move(
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
-        // The key is free and the drone with its files is gone. Fail before a later start records the loss.
+        // The key is free and the drone with its files is gone. Fail now, before the loss is recorded.
         Writes::AtHome { token }
             if held_by(&view, key, now_ms)? != Some(token)
                 && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>

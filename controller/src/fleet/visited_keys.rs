@@ -5,9 +5,10 @@ use holdfast_state::backends::BackendRecord;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// How long a visit is remembered. Proxies report a failure for the same time.
+/// How long a visit to a key is remembered. Proxies keep reporting a failure for just as long.
 const KEEP_FOR: Duration = Duration::from_mins(5);
-/// How long a visit to an outdated template version is remembered. Short, so that it hides no bad deploy.
+/// How long a visit to an outdated template version is remembered. This is short, so that successes from
+/// before a deploy do not hide the new version's failures.
 const KEEP_OUTDATED_FOR: Duration = Duration::from_secs(30);
 /// Maximum keys tracked per template. More would not change the health verdict.
 const KEYS_MAX: usize = 256;

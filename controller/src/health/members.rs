@@ -63,7 +63,6 @@ impl Members {
         self.own.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
     }
 
-    /// Returns member `id` as seen by member `by`.
     fn seen_by(&self, by: u64, id: u64) -> Option<&MemberInfo> {
         member_of(self.views().find(|view| view.answered_by == Some(by))?, id)
     }
@@ -194,7 +193,7 @@ impl Members {
         }
         let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
-        // Skip controllers that report no round-trip times: one that measures them has at least its own.
+        // Skip controllers that do not measure round-trip times. The others list at least their own.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {

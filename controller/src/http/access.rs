@@ -61,7 +61,7 @@ struct Guard {
     protects_metrics: bool,
     audit: AuditLog,
     metrics: Metrics,
-    /// `None` while no replica runs.
+    /// The application state, or `None` while no replica runs.
     app: Option<App>,
     cluster: Option<ClusterName>,
 }

@@ -21,7 +21,8 @@ pub struct NamedRequest {
 }
 
 impl NamedRequest {
-    /// Returns `None` without a request id. Call this after authorisation, so strangers cannot fill the log.
+    /// Captures what to log of a request, or returns `None` if it has no request id. Call this after
+    /// authorisation, so that strangers cannot fill the log.
     pub fn of(request: &Request) -> Option<Self> {
         let request_id = request_id::of(request.headers())?.to_owned();
         Some(Self { request_id, method: request.method().clone(), path: shortened(request.uri().path()) })

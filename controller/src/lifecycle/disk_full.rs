@@ -30,8 +30,8 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(60);
 /// Internal environment variable that carries the number of consecutive restarts across `exec`.
 const RESTARTS_VARIABLE: &str = "_HOLDFAST_DISK_RESTARTS";
 
-/// Returns true if waiting may end the failure. A start on a read-only mount must exit instead, because a service
-/// keeps the mount flags that it was started with.
+/// Returns true if waiting may fix the error. A controller that starts on a read-only mount must exit
+/// instead, because a systemd service does not see a later remount.
 pub fn can_wait(error: &ServeError) -> bool {
     let failure = error.to_string();
     is_write_refused(&failure) && !(matches!(error, ServeError::DataDir(_)) && is_read_only(&failure))

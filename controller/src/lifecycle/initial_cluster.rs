@@ -1,7 +1,8 @@
 //! `--id`, `--initial-cluster` and `--lease`: a cluster that forms without an operator.
 //!
-//! The flags add no protocol. The first member gives the commands that an operator would give: `cluster init`, which needs every
-//! listed process to wait, or after a restore `cluster add` for ids that were never used. So a lost disk waits for the operator.
+//! The first member just gives the commands that an operator would give. `cluster init` needs every listed
+//! process to be waiting, and after a restore `cluster add` is given only for ids that were never used. So a
+//! member that has lost its disk cannot rejoin by itself, and waits for the operator.
 
 use crate::secrets::access_secrets;
 use crate::settings::config::{Access, Settings};
@@ -12,13 +13,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PAUSE: Duration = Duration::from_millis(200);
-/// How long the first member waits before `cluster init`. If a cluster already exists although all listed
-/// members have empty disks, it has this time to dial this address.
+/// How long the first member waits before `cluster init`. All listed members may have empty disks although a
+/// cluster exists elsewhere. The wait lets that cluster contact this address first.
 const INIT_DELAY: Duration = Duration::from_secs(2);
 /// Timeout of one read or membership change.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// On the lowest-id member, runs `cluster init` once all members wait. Dropped on becoming a member.
+/// On the member with the lowest id, runs `cluster init` once all members are waiting for it. Never returns:
+/// the caller drops this future when the controller becomes a member.
 pub async fn form(waiting: &Waiting, settings: &Settings) -> ! {
     if let Some(members) = settings.expected.members_if_founder()
         && let Err(why) = repeat_init(waiting, settings, members).await
@@ -54,7 +56,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
                     tracing::info!("{line}");
                 }
             }
-            // Typically a listed member already belongs to a cluster, so this controller has lost its disk.
+            // Give up. Typically the cluster exists already, and this controller has lost its disk.
             Err(error) => return Err(error.to_string()),
         }
         tokio::time::sleep(PAUSE).await;
@@ -62,7 +64,7 @@ async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) 
     Err("a running cluster has a member at this address".to_owned())
 }
 
-/// Adds missing listed members after a restore. Resolves only if the cluster contradicts the flags.
+/// After a restore, re-adds members that the flags list. Returns only if the cluster contradicts the flags.
 pub async fn watch(store: &Store, expected: &BootstrapFlags) -> FieldError {
     if let Err(wrong) = expected.check(store) {
         return wrong;

@@ -25,7 +25,6 @@ const TRANSFER_DEADLINE: Duration = Duration::from_secs(2);
 /// How long requests in flight may take to finish once this controller stops.
 const FINISH_DEADLINE: Duration = Duration::from_secs(10);
 
-/// An error that ends the controller.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error(transparent)]
@@ -85,12 +84,12 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
                 waiting.close().await;
                 return Err(ServeError::Failed(format!("creating {}: {error}", mark.display())));
             }
-            // Keep the socket when this controller becomes a member, so that no client is refused.
+            // Keep this listener when the controller becomes a member, so that no client is refused.
             let listener = socket.listen(BACKLOG).and_then(TcpListener::into_std).map_err(cannot_listen)?;
             let waiting_listener =
                 listener.try_clone().and_then(TcpListener::from_std).map_err(cannot_listen)?;
             tracing::info!(%listen, url = %settings.advertise_url, "listening");
-            // The operator's next command needs this controller, so `systemctl start` must return now.
+            // Report readiness now, so that `systemctl start` returns and the operator can continue.
             notify_started("waiting for \"holdfast cluster init\" or \"holdfast cluster add\"");
             let is_member = waiting::wait(&waiting, &settings, waiting_listener, &mut stop).await;
             waiting.close().await;
@@ -124,7 +123,7 @@ pub async fn serve_on(
     let public = match settings.pub_listen {
         None => None,
         Some(addr) => {
-            // Give each listener half of the connections, so that the internet cannot crowd out drones.
+            // The public listener gets half of the connections, so that the internet cannot crowd out drones.
             limits.connections /= 2;
             Some(TcpListener::bind(addr).await.map_err(|error| ServeError::Listen { addr, error })?)
         }

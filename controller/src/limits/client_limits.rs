@@ -1,4 +1,4 @@
-//! Keeps one client from taking all slots: the holder of an access token, or an address.
+//! Keeps one client from taking all slots. A client is identified by its access token, or by its address.
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;

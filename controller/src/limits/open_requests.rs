@@ -34,8 +34,8 @@ impl OpenRequests {
         }
     }
 
-    /// Returns the per-client limit: `configured`, scaled down if there are few connections. A client then
-    /// gets half of the slots, or a larger share if `configured` exceeds half of [`OPEN_REQUESTS_MAX`].
+    /// Returns how many slots one client may take: `configured`, unless the controller has few slots. A
+    /// client then gets the fraction `configured` / [`OPEN_REQUESTS_MAX`] of the slots, but at least half.
     pub fn per_client(&self, configured: usize) -> usize {
         let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
         configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)

@@ -52,7 +52,7 @@ pub fn request() -> String {
 
 const SESSION: &str = "se-";
 
-/// Generates the id of a drone's session. It also identifies the process of a drone that sends no such id.
+/// Generates the id of a drone's session. It doubles as the process id of a drone that sends none.
 pub fn session() -> String {
     random(SESSION, KEY_LETTERS)
 }

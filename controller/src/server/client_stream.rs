@@ -57,7 +57,7 @@ impl EarlyBytes {
 pub struct Socket {
     stream: TcpStream,
     early: Arc<EarlyBytes>,
-    /// Declared after the stream, so that the slot is freed only once the socket is closed.
+    /// The connection's slot. Declared after the stream, so that it is freed only once the socket is closed.
     _slot: OwnedSemaphorePermit,
 }
 

@@ -17,12 +17,12 @@ use holdfast_tables::StateError;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// Maximum queued pages. Our drones send one at a time; one that pipelines must fill its pages.
+/// Maximum queued pages. Holdfast drones send one at a time. A drone that sends ahead must send full pages.
 const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
 pub struct BackendList {
-    /// The drone's IP address, until the ports that proxies may still route to there have been looked up.
+    /// The drone's IP address. It is cleared once the ports that proxies may still route to are looked up.
     asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
     /// The comparison of the earlier pages with the state. `None` while a page is in flight.
@@ -34,7 +34,6 @@ pub struct BackendList {
     is_in_effect: bool,
 }
 
-/// The result of one step in processing the list.
 pub enum ListProgress {
     Ports(RoutedPorts),
     /// A page was compared, and more pages follow.
@@ -78,7 +77,7 @@ impl BackendList {
         Ok(())
     }
 
-    /// Starts the lookup of routed ports or the comparison of the next page, unless one is in flight.
+    /// Starts to find the ports that proxies use, or to compare the next page, unless either is in flight.
     pub fn next(
         &mut self,
         drone: &Drone,

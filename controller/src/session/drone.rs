@@ -23,11 +23,11 @@ pub struct Drone {
     pub is_admin: bool,
     /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
-    /// The maximum ttl that the drone was told, or less. After a raise, it must register again.
+    /// At most the ttl limit that the drone was told. If the limit is raised, the drone must register again.
     pub ceiling_ms: u64,
-    /// At most the format level at which the drone registered. After a raise, it must register again.
+    /// At most the format level at the drone's registration. If the level is raised, it must register again.
     pub format_level: u32,
-    /// Whether a renewal response may be split into several messages. True if it supports per-key leases.
+    /// Whether a renewal response may be split into several messages: true for drones with per-key leases.
     pub takes_parts: bool,
     /// Whether the drone can run commands in its backends. Plane's drone cannot.
     pub takes_exec: bool,
@@ -40,7 +40,7 @@ impl Drone {
         self.send_in(Lane::FIRST, None, message)
     }
 
-    /// Sends a message that those in higher-priority lanes may overtake. Drops it if unsent by `deadline`.
+    /// Sends a message that higher-priority messages may overtake. Drops it if it is unsent at `deadline`.
     pub fn send_in(
         &mut self,
         lane: Lane,

@@ -13,7 +13,7 @@
 //!
 //! 1. The drone gets the handshake only after this replica has applied its registration. So an older session
 //!    never looks newer, and the lease durations read are never older than the drone's keys.
-//! 2. A renewal's deadlines count from that request's `local_time`, and are never sent after the soft one.
+//! 2. Lease deadlines count from the renewal's `local_time`, and are not sent once the soft one has passed.
 //! 3. State reports are proposed in order, one batch at a time, and acknowledged after they are applied.
 //! 4. Every queue is bounded. A message that does not fit gets no response, and the drone resends it. A
 //!    duplicate of a queued renewal or report is dropped.
@@ -21,7 +21,8 @@
 //! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
 //!    (`holdfast_state::drones::Listing`).
 //! 7. Messages that a drone sent before closing its socket are recorded before its next session here starts.
-//! 8. The response to a renewal waits for at most one window of other messages, or for one message if the drone takes no parts.
+//! 8. The response to a renewal waits behind at most one flow control window of other messages. If the drone
+//!    cannot reassemble split messages, it waits behind one message.
 
 mod acknowledgements;
 mod actions;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const WALKED_MAX: usize = 4_096;
 const NAMESPACES_MAX: usize = 4_096;
 const KEYS_PER_NAMESPACE_MAX: usize = 8;
-/// Maximum namespaces per pass that are sampled from those found further back in the queue.
+/// How many namespaces each pass picks at random from those whose keys wait further back in the queue.
 const DRAWN_MAX: usize = 16;
 
 /// Selects the due keys of one template in one queue.

@@ -1,4 +1,4 @@
-//! Saves that pause no backend: of a directory without writers, of an archive, and of another save.
+//! Writes saves that need no backend to be paused: from an idle directory, an archive, or another save.
 
 use crate::archive::import::import;
 use crate::budget::progress::Progress;
@@ -28,7 +28,7 @@ use std::path::Path;
 impl KeyStore {
     /// Saves `dir`, which must not change meanwhile. Skips sockets, devices and mount points.
     ///
-    /// Always reads every byte. `live` is only used to count the changes that live saves missed.
+    /// Always reads every byte. `live` only serves to count changes missed by saves of the running backend.
     pub async fn save(
         &self,
         dir: &Path,
@@ -41,7 +41,7 @@ impl KeyStore {
         self.save_unless_equal(dir, exclude, live, new, may_skip, progress).await?.ok_or_else(cancelled)
     }
 
-    /// Like [`Self::save`], but with `may_skip`, writes nothing if `dir` equals a fully stored parent.
+    /// Like [`Self::save`], but with `may_skip`, writes nothing if `dir` equals an intact parent save.
     pub async fn save_unless_equal(
         &self,
         dir: &Path,
@@ -105,7 +105,7 @@ impl KeyStore {
     /// Writes a save with the content and time of `from`, or an empty save. Copies no chunk.
     pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
         let Some(from) = from else { return self.write_empty(new).await };
-        // Count as a download: a backend's start may wait for this, so it must not queue behind saves.
+        // Queue as a download: a backend's start may wait for this copy, so it must not wait behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
         let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
@@ -122,7 +122,7 @@ impl KeyStore {
             return Err(self.damaged(*lost, "it is missing or has the wrong size"));
         }
         let earlier = self.earlier((new.parent == Some(from)).then_some(&source), &new).await?;
-        // If the source's manifest holds chunks, it keeps its object index, so the listing needs no change.
+        // A source manifest with chunks keeps its place among the objects, so the listing is unchanged.
         let mut slots: Vec<_> =
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();
         let listing = match (source.listing, fetched) {
@@ -144,7 +144,7 @@ impl KeyStore {
     async fn write_empty(&self, new: NewSave) -> Result<Save> {
         let (objects, tree) = format1::encode_tree(Tree::empty(new.now_ms), &[])?;
         let earlier = self.earlier(None, &new).await?;
-        // An empty save that is not a deletion reflects no point in time.
+        // An empty save gets no timestamp, unless it records a deletion.
         let as_of_ms = if new.kind == SaveKind::Delete { new.now_ms } else { 0 };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, bytes: 0, files: 0 };
         self.put_manifest(save, earlier, NewListing::Whole { objects, tree }, Default::default()).await?;

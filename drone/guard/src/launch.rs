@@ -27,7 +27,7 @@ pub(crate) struct Launch {
     sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,
-    /// The part of the working directory to enter before changing the user. `rest_of_cwd` follows after.
+    /// The part of the working directory's path to enter before switching users. `rest_of_cwd` follows.
     own_dir: Option<CString>,
     rest_of_cwd: Option<CString>,
     pub user: Option<Credentials>,
@@ -123,7 +123,7 @@ impl Launch {
         setsid()?;
         die_with(self.parent)?;
         SetupStage::Isolation.mark(self.enter_namespaces())?;
-        // Enter this before changing the user, who may not be able to traverse the data directory.
+        // Change directory first, since the backend's user may be unable to traverse the data directory.
         if let Some(own) = &self.own_dir {
             SetupStage::WorkingDirectory.mark(change_dir(own))?;
         }

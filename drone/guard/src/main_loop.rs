@@ -59,7 +59,7 @@ fn run(streams: Streams) -> io::Result<()> {
     let _ = prctl::set_name(c"holdfast-guard");
     // Block all signals, to survive Ctrl-C, hang-ups and a drone's stop. Children unblock them again.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)?;
-    // Cache this result now: the check may fork, which must happen before the PID namespace exists.
+    // Cache now whether priorities may be raised: the check may fork, which must precede the PID namespace.
     precedence::is_allowed();
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
@@ -75,7 +75,7 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
-    // Hold the namespaces before listening, so that a later drone that finds this guard finds them too.
+    // Hold the network namespaces before listening, so that a later drone that finds this guard finds them.
     let _port = network::hold(&arm).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
         report(&Report::Gone);
@@ -109,7 +109,8 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
-    // Killing the guard would orphan uncontained processes, so the deadline's alarm then only resumes it.
+    // The deadline's timer kills this guard, unless that would orphan uncontained processes. It then only
+    // resumes the guard, in case it was stopped.
     let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
     let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
@@ -147,7 +148,7 @@ struct Guard {
     timeline: Timeline,
     /// The hard deadline, shared with the init or watchdog in case this process is stopped or blocked.
     deadline: SharedDeadline,
-    /// Kills this process, and with it the backend, if it has not begun to kill soon after the deadline.
+    /// A timer that kills this guard, and so the backend, if the guard has not acted soon after the deadline.
     alarm: Alarm,
     container: Container,
     /// The main process, until it is reaped.
@@ -176,7 +177,7 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        // A guard in a user namespace cannot leave the PID namespace, and so gets no logging thread.
+        // In a user namespace, the guard cannot leave the PID namespace, which rules out a logging thread.
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
@@ -204,7 +205,7 @@ impl Guard {
             }
         }
         loop {
-            // Read the clock before the updates, so that renewals that arrived during a pause count.
+            // Read the clock before the updates, so that renewals sent while this guard was paused count.
             let now = boot_ms();
             self.take_updates(input)?;
             match self.timeline.due(now) {
@@ -347,8 +348,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace = None;
-        // Clear the alarm, so that the guard survives to report the outcome. With ptrace the alarm stays:
-        // there is no watchdog, and one pass over a growing process tree may miss a process.
+        // Cancel the timer that would kill this guard, so that it survives to report the outcome. Keep it
+        // under ptrace, which has no watchdog: one pass over a growing process tree may miss a process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -377,7 +378,7 @@ impl Guard {
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
                 self.backend = None;
-                // Report the kill even if init or the watchdog got there first.
+                // Report a kill at the deadline, even if init or the watchdog sent the signal first.
                 let at_deadline = boot_ms() >= self.timeline.hard_at();
                 if signal == Some(Signal::SIGKILL as i32) && !self.killing && at_deadline {
                     report(&Report::Killing);
@@ -390,7 +391,7 @@ impl Guard {
                     report(&Report::OutOfMemory { limit_bytes });
                 }
                 report(&Report::Exited { code, signal });
-                // Kill the remaining processes, unless SIGTERM was sent and all get the grace period.
+                // Kill the remaining processes, unless SIGTERM was sent: then they all get the grace period.
                 if !self.timeline.is_ending_softly() {
                     match &self.job {
                         Some(job) if !self.killing => self.grace = Some(job.grace_period(pid, shell_code)),
@@ -404,7 +405,7 @@ impl Guard {
             } else if !self.killing
                 && matches!(self.container, Container::Group { watchdog, .. } if watchdog == pid)
             {
-                // Without its watchdog, nothing would kill the cgroup if this process died.
+                // The watchdog has died. Kill the backend, since nothing would if this guard died too.
                 self.kill();
             }
         }
@@ -445,7 +446,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Leave the alarm once the kill is due: a past time would kill the guard before its last report.
+        // Once the kill is due, leave the timer: a past time would kill the guard before its last report.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

@@ -14,7 +14,7 @@ const OPTIONS: i32 = libc::PTRACE_O_EXITKILL
 
 pub(crate) fn request(request: libc::c_long, pid: Pid, data: i32) -> io::Result<()> {
     let (pid, data) = (libc::c_long::from(pid.as_raw()), libc::c_long::from(data));
-    // SAFETY: the callers' requests take only integers.
+    // SAFETY: the ptrace requests that callers pass take only integers.
     Errno::result(unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0usize, data) })?;
     Ok(())
 }

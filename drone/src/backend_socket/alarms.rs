@@ -49,7 +49,7 @@ pub(super) struct BackendAlarm {
     /// Allows one request at a time, which keeps them in order and leaves room for other backends.
     permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// Caches the last due alarm and when its read began. Locked by the caller whose query is in flight.
+    /// The last alarm that was found due, and when that read began. Locked while a query is in flight.
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 
@@ -74,7 +74,7 @@ impl BackendAlarm {
         self.repeat(AlarmAction::Change { sequence: self.next_sequence(), time }).await
     }
 
-    /// Returns once a read that began after this call has found the alarm due.
+    /// Waits until a read of the key's alarm, begun after this call, finds the alarm due.
     pub(super) async fn wait(&self) -> AlarmReply {
         let called_at = Instant::now();
         let mut last_due = self.waiting.lock().await;

@@ -73,7 +73,6 @@ pub trait SavesFiles: Send + Sync {
     fn stop_gate(&self, key: &KeyConfig) -> Arc<RwLock<()>>;
 }
 
-/// The services that all backend sockets share.
 pub struct SocketServices {
     pub clock: DroneClock,
     pub dirs: BackendsDir,
@@ -91,7 +90,7 @@ pub struct BackendSocket {
     options: RunOptions,
     alarm: BackendAlarm,
     alarm_changes: DefaultDirectRateLimiter,
-    /// Serializes changes of the awake time, so that the agent and the disk see them in the same order.
+    /// Serializes changes to how long the backend stays awake, so the agent and the disk see the same order.
     awake_lock: Arc<Mutex<()>>,
     /// Limits pending saves. A save keeps its permit even if its caller has given up.
     saves: Arc<Semaphore>,
@@ -134,8 +133,8 @@ impl BackendSocket {
         })
     }
 
-    /// Binds the socket. A failure is an error only if the backend has `allow` permissions. Connections queue
-    /// until [`Self::serve`] is called.
+    /// Binds the socket. A failure is an error only if the backend is allowed to make requests on it
+    /// (`allow`). Connections queue until [`Self::serve`] is called.
     pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
         let dir = self.dir();
         match spawn_blocking(move || paths::create(&dir, reach)).await? {

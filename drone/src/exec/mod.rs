@@ -71,7 +71,6 @@ struct Input {
     taken_at: Instant,
 }
 
-/// The destination of a query's response.
 struct Responder {
     id: u64,
     session: mpsc::Sender<MessageFromDrone>,
@@ -79,7 +78,7 @@ struct Responder {
 
 impl Responder {
     async fn send(&self, body: ExecResult) {
-        // If the session has ended, the caller retries its query.
+        // Ignore a send error: it means that the session has ended, and the caller retries its query.
         let _ = self.session.send(MessageFromDrone::ExecReply(Numbered { id: self.id, body })).await;
     }
 }
@@ -111,7 +110,7 @@ impl Input {
 }
 
 impl Command {
-    /// Writes input to the command. `share_bytes` limits bulk payloads, if the caller supports them.
+    /// Writes input to the command. `share_bytes`, if given, caps the size of the caller's next payload.
     async fn take_input(&self, given: &ExecInput, share_bytes: Option<usize>) -> ExecResult {
         if let Some(size) = given.terminal {
             self.sizes.send_replace(size);

@@ -39,7 +39,7 @@ const POSTPONED_MS: u64 = 24 * 3_600_000;
 /// Delay before a disk sync, so that a restart or small final save can finish before the disk gets busy.
 const SYNC_DELAY: Duration = Duration::from_millis(500);
 
-/// Adds the store to the drone's `condition` and starts maintenance. Never blocks, so no adoption waits.
+/// Adds the store to the drone's `condition` and starts maintenance. Never blocks the adoption of backends.
 pub fn start_keeper(
     settings: FilesSettings,
     data_dir: &DataDir,
@@ -163,7 +163,7 @@ async fn check_store(keeper: &FilesKeeper) -> Result<()> {
     keeper.health.check_owner(&Tenant::of(&log), Duration::MAX).await
 }
 
-/// Periodically reports set-aside copies and any shortage of inotify watches, and purges discarded copies.
+/// Periodically deletes discarded working copies, and reports set-aside ones and any lack of inotify watches.
 async fn keep_tidying(keeper: Arc<FilesKeeper>) {
     let mut was_failing = false;
     loop {
@@ -216,7 +216,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
         if record.is_current(log.epoch) {
             keeper.health.usable()?;
             let store = keeper.store_of(key);
-            // Use the earlier of the two clocks, so that one fast clock cannot expire saves.
+            // Use the earlier of drone and cluster time, so that one fast clock cannot expire saves.
             let now_ms = wall_ms().min(log.wall_ms);
             let named = record.checkpoints.ids();
             let collection =
@@ -259,7 +259,7 @@ async fn keep_syncing(keeper: Arc<FilesKeeper>) {
         let copies = Arc::clone(&keeper.copies);
         match blocking(move || Ok(sync(&copies, &File::open(&copies.root)?, &slots))).await {
             Ok(Ok(())) => {}
-            // Stop for good: the kernel may have dropped the dirty pages, and a retry would falsely succeed.
+            // Never sync again: the kernel may have dropped the data, and a retry would falsely succeed.
             Ok(Err(e)) => {
                 return warn!("cannot sync the keys' files, so they will not be trusted after a reboot: {e}");
             }

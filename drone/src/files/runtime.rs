@@ -87,7 +87,7 @@ impl Drop for BackendWatch {
     }
 }
 
-/// The saver and the disk usage watch that run beside a backend with files.
+/// The tasks that run beside a backend with files: one saves them, and one watches their disk usage.
 struct FilesTasks {
     saver: Option<SaverTask>,
     usage: Arc<UsageWatch>,
@@ -119,7 +119,7 @@ impl SlotUse {
         let mut tasks = slot.tasks.lock();
         slot.working_copy.lock().backends += 1;
         tasks.waiters.clear();
-        // The start then waits for access to the working copy, which the aborted task releases.
+        // The backend's start then waits for the aborted task to release the working copy.
         tasks.closer.take().inspect(|closer| closer.abort());
         drop(tasks);
         Self { keeper, slot }

@@ -1,4 +1,4 @@
-//! Connections to the guards that earlier drones have started.
+//! Connects to the guards of backends that an earlier drone process has started.
 
 use crate::disk::data_dir::BackendsDir;
 use crate::disk::disk_tasks;
@@ -48,7 +48,7 @@ impl ProcessHandle {
     /// guard. Also returns true if the guard has exited, since the answer is then unknown.
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {
         let Some(child) = processes::one(pid)? else { return Ok(false) };
-        // Check the guard after reading the child, which is reparented only once the guard has exited.
+        // Check for the guard's exit only now, since an exit before the read would have reparented the child.
         Ok(child.parent == self.pid || processes::is_readable(self.handle.as_raw_fd()))
     }
 
@@ -90,8 +90,8 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     Ok(Link { reader, writer, process, hello })
 }
 
-/// Connects to a backend's guard, or returns `None` once it has exited. There is no timeout, since the
-/// deadline is enforced even if the guard is stopped or slow.
+/// Connects to a backend's guard, or returns `None` once the guard has exited. No timeout is needed: the
+/// backend is killed at its lease deadline even if the guard is stopped or slow.
 pub async fn reach(dirs: &BackendsDir, backend: &str) -> Option<Link> {
     let mut backoff = BACKOFF;
     loop {

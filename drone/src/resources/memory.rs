@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Memory counts as short below this percentage of available memory, until twice as much is available.
+/// Memory is short once less than this percentage is available, and until twice as much is available again.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Memory stalls count only with less than this percentage free, since a backend at its own limit stalls too.
+/// Memory stalls signal a shortage only below this percentage free, as a backend at its own limit stalls too.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
 /// Memory counts as short once all tasks stalled for this percentage of the last minute, until that halves.
 const STALLED_PERCENT_MAX: f64 = 40.0;

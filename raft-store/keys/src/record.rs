@@ -15,9 +15,9 @@ pub struct KeyRecord {
     pub token: u64,
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
-    /// The expiry. Stale as stored if a [lease page](Self::paged) has the key; reads fill in the current one.
+    /// The lease's expiry. If a [lease page](Self::paged) has it, this is stale on disk and updated on reads.
     pub expires_at_ms: u64,
-    /// The key's time in the expiry index, or [`Self::PAGED`]. Renewals leave it stale; sweeps advance it.
+    /// The key's time in the expiry index, or [`Self::PAGED`]. Only expiry sweeps advance it, not renewals.
     pub indexed_at_ms: u64,
     /// The request that acquired the lock, if it is one that can be retried (`Command::Claim`).
     pub claim: Option<Claim>,
@@ -33,8 +33,8 @@ pub struct KeyRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Claim {
     pub id: u128,
-    /// The request attempt that acquired the key, and so far the only one that can have handed out the token.
-    /// The first renewal clears it.
+    /// The attempt of the request that acquired the key, while no other attempt can have handed out the
+    /// token. The first renewal clears it.
     pub only_attempt: Option<u64>,
 }
 
@@ -61,7 +61,7 @@ impl KeyRecord {
         self.indexed_at_ms == Self::PAGED
     }
 
-    /// Returns the renewer and id under which a [`crate::LeasePage`] has this key, or `None` if not paged.
+    /// Returns the renewer and id under which a [`crate::LeasePage`] stores this key's expiry, if one does.
     pub fn paged<'a>(&'a self, namespace: &'a str, name: &'a str) -> Option<(Renewer<'a>, &'a str)> {
         match &self.holder {
             _ if !self.is_paged() => None,
@@ -77,7 +77,7 @@ impl KeyRecord {
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Records that the holder has renewed and so has its token. A failed attempt can then not free the key.
+    /// Notes that a renewal proves the holder has its token, so a failed acquire must not free the key.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim
             && !planted(Bug::ReceivedLockIsWithdrawn)

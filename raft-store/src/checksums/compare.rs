@@ -234,8 +234,8 @@ async fn ask_all(replica: &Replica, state: &State) {
     }
 }
 
-/// Updates, persists and returns the local note that checksums differ without a majority. The note keeps this
-/// replica refusing acquisitions across restarts, even if no leader has recorded the difference.
+/// Updates, persists and returns the local note that replicas' checksums differ, with no majority. With the
+/// note, this replica refuses to acquire keys even after a restart, and even if no leader recorded the split.
 async fn persist_split(
     replica: &Replica,
     note: Option<Note>,

@@ -14,7 +14,8 @@ pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Prefer the clock even to a larger `jumped`, since a later restore could begin below `jumped`.
+        // Use the clock even if `jumped` is larger. A log that begins ahead of the clock could overlap the
+        // indexes of a later restore.
         _ => clock,
     }
 }

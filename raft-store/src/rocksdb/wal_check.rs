@@ -35,7 +35,7 @@ const ZEROES_MIN: usize = 16;
 
 /// Most bytes that RocksDB adds to a manifest under one sync, besides an atomic flush.
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
-/// Most bytes under one sync that includes an atomic flush, which has a record with two keys per table.
+/// Most bytes that one sync adds to a manifest if it has an atomic flush, which lists two keys per table.
 const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
 /// `kInAtomicGroup` as a varint. Each record of an atomic flush ends with it and the number of records left.
 const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
@@ -47,7 +47,6 @@ const LAST: u8 = 4;
 /// The types of metadata records: user-defined timestamps, and the predecessor of a WAL.
 const DESCRIPTIONS: [u8; 2] = [10, 130];
 
-/// The error for a corrupt file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} is damaged: {what}", .file.display())]
 pub struct Damage {
@@ -129,7 +128,7 @@ pub fn examine(content: &[u8]) -> Result<Found, String> {
 /// Classifies the broken fragment at `at`, of the record that begins at `record`, as torn or damaged.
 fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     let block_end = (at / BLOCK + 1) * BLOCK;
-    // A later record proves that this one was synced, so it is damaged rather than torn.
+    // If another record follows, the broken one had been synced, so it is damaged rather than torn.
     let mut block = block_end;
     while block < content.len() {
         let mut inside = block;
@@ -208,7 +207,6 @@ fn flipped_bit(content: &[u8], at: usize, range: Range<usize>) -> Option<(usize,
     })
 }
 
-/// Returns the offset of the first broken fragment.
 fn first_broken(content: &[u8]) -> Option<usize> {
     let mut at = 0;
     while let Some((_, end)) = fragment(content, at) {

@@ -91,7 +91,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.all();
-        // Drop only idle transfers. One that is over its limits would get fresh limits if it were dropped.
+        // Forget only idle transfers. An active one that is past its limits would return with fresh limits.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

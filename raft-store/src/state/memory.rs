@@ -1,4 +1,4 @@
-/// The cap on RocksDB's memtables, because each snapshot must flush them.
+/// Caps RocksDB's memtables, because each snapshot must flush them.
 const WRITE_BUFFERS_BYTES_MAX: usize = 256 << 20;
 
 /// The memory budget of the state's cache and write buffers. Each grows to its share as it is used.

@@ -34,7 +34,7 @@ impl fmt::Debug for Wakeups {
 }
 
 impl Wakeups {
-    /// Sets the listener. It must not block, because later entries wait until it returns.
+    /// Sets the listener. It must not block, because applying later log entries waits until it returns.
     ///
     /// # Panics
     ///

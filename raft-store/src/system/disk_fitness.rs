@@ -39,14 +39,13 @@ impl Unfit {
     }
 }
 
-/// The durations so far of the log's and the state's writes in flight.
+/// How long the current write to the log, and the one to the state, have been in flight.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Waits {
     pub log_ms: Option<u64>,
     pub state_ms: Option<u64>,
 }
 
-/// One measurement of the disk, as input to [`Judge`].
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSample {
     /// The time of the measurement, from `boot_ms`.
@@ -101,7 +100,6 @@ impl Judge {
     }
 }
 
-/// The latest verdict on the disk, shared with the rest of the replica.
 pub struct DiskFitness {
     /// The free bytes, or [`u64::MAX`] if unknown.
     free: AtomicU64,

@@ -22,7 +22,7 @@ pub struct Confirmations {
     numbers: AtomicU64,
     accepted: Mutex<BTreeMap<u64, Moment>>,
     changed: Notify,
-    /// For each member, the last term in which it voted for this one, and its last log id at that time.
+    /// For each member: the last term in which it voted for this replica, and its last log id at that time.
     votes: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
 }
 

@@ -17,7 +17,7 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 const SYSTEMD_MARK: &str = "/run/systemd/system";
-/// Systemd drop-in that gives the proxy its own user. Manual installations rely on the unit's original one.
+/// Systemd drop-in that gives the proxy its own user. Manual installations rely on the user in the unit file.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
 /// Drop-in that lets the hourly backup write to a `file://` store.
 const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";
@@ -143,7 +143,7 @@ fn write_drop_in(path: &str, settings: &str) -> Result<(), CliError> {
     written.map_err(|error| CliError::io(format!("writing {path}"), error))
 }
 
-/// Lets the backup unit write to `dir`, once it is enabled. If `dir` goes missing, the unit still starts.
+/// Lets the systemd unit for backups write to `dir`. If `dir` goes missing, the unit still starts.
 pub(crate) fn let_backups_write(dir: &Path) -> Result<(), CliError> {
     write_drop_in(BACKUP_DROP_IN, &format!(r#"ReadWritePaths="-{}""#, dir.display()))
 }

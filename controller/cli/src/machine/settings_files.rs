@@ -29,7 +29,7 @@ pub(crate) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY
 pub(crate) enum Entry {
     /// The controller forms a new cluster, for which it accepts the bootstrap token.
     FormsCluster,
-    /// The controller asks the members to add it, with `--join`, because an operator starts it later.
+    /// An operator starts the controller later, so it must itself ask the members to add it, with `--join`.
     Asks,
     /// The controller is a member, or this command adds it.
     Added,
@@ -79,7 +79,7 @@ impl Plan<'_> {
         self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
     }
 
-    /// Generates `cli.toml` with the machine's most powerful token. Every role may read the cluster's status.
+    /// Generates `cli.toml` with the machine's most powerful token. Any token can read the status.
     fn cli(&self) -> String {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
@@ -214,7 +214,7 @@ pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> Stri
 /// Returns a drone's settings `text` with its isolation variables replaced by `isolation`.
 pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
     let mut new = BTreeMap::from([(ISOLATE_VARIABLE.to_owned(), isolation.is_on.to_string())]);
-    // Set this even if isolation is off, since backends that are still isolated need it.
+    // Allow the inbound addresses even if isolation is off, since older backends are still isolated.
     if !isolation.allow_inbound.is_empty() {
         new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
     }
@@ -225,7 +225,7 @@ pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> Strin
 }
 
 pub(crate) struct MemberUpdate<'a> {
-    /// The URLs that were added to the lists as members, and so may be removed again.
+    /// The member URLs that were added to the settings files automatically, and so may be removed again.
     pub(crate) written: &'a [String],
     pub(crate) members: &'a [String],
 }
@@ -249,7 +249,7 @@ impl MemberUpdate<'_> {
         text.split_inclusive('\n').map(updated).collect()
     }
 
-    /// Updates one list. Returns `None` if it is current, or was edited into more than a plain list of URLs.
+    /// Updates a line that lists controller URLs. Returns `None` if it is current, or is not a plain list.
     fn apply_to_line(&self, line: &str) -> Option<String> {
         let (name, value) = assignment(line)?;
         let listed: Vec<String> = match name {

@@ -18,7 +18,7 @@ pub(crate) struct Rollout {
     pub(crate) restarted: u64,
     /// A message for each key that does not run.
     pub(crate) failing: Vec<String>,
-    /// The number of `failing` keys that were still starting, and had not failed before.
+    /// How many `failing` keys count against the new version: those still starting, with no earlier failure.
     pub(crate) blamed: usize,
     /// The keys that failed with the new version, and were pinned to their previous one.
     pub(crate) pinned: Vec<PinnedKey>,
@@ -26,11 +26,11 @@ pub(crate) struct Rollout {
     pub(crate) stopped_by: Option<Setback>,
 }
 
-/// When a restarted key is watched for failure, once one key works: during later restarts, or before them.
+/// Whether a restarted key is watched for failure during later restarts, or before them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WatchMode {
     Meanwhile,
-    /// Watch before the next restart, for keys with data that a version may corrupt before it fails.
+    /// Watch each key for failure before restarting the next, since a bad version may corrupt a key's data.
     BeforeNext,
 }
 
@@ -71,8 +71,8 @@ impl Setback {
 
 impl Restarter<'_> {
     /// Restarts `keys`, stopping at the first healthy key that fails without being pinned to its old version.
-    /// `working` keys run the new version already; while there are none, each new backend must stay ready for
-    /// `watch_ms` before the next restart. Later ones are watched for as long, as `watching` says.
+    /// `working` counts the keys that already run the new version. Each new backend is watched for
+    /// `watch_ms`: before the next restart while no key works yet, and after that as `watching` says.
     pub(crate) async fn restart_all(
         &self,
         keys: Vec<TemplateKey>,

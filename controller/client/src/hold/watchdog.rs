@@ -66,7 +66,7 @@ fn run() {
         if blocks.by_id.is_empty() {
             BLOCK_OPENED.wait(&mut blocks);
         }
-        // Read the clock before the lease states: a lease not renewed by `now_ms` stays lost.
+        // Read the clock first, so that every renewal made by `now_ms` shows in the lease states read below.
         let now_ms = boot_ms();
         let mut sleep_ms = CHECK_EVERY_MS;
         for block in blocks.by_id.values_mut() {
@@ -91,7 +91,7 @@ fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
         {
             Some(deadlines.hard_at_ms)
         }
-        // The work could not be notified in time, so its grace period begins now.
+        // The lock's holder could not be warned at the soft deadline, so its grace period begins now.
         LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines) => {
             Some(now_ms.saturating_add(deadlines.hard_at_ms.saturating_sub(deadlines.soft_at_ms)))
         }

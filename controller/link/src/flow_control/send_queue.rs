@@ -42,7 +42,6 @@ pub struct Outgoing {
     pub deadline: Option<Instant>,
 }
 
-/// The payload of a frame to write.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
     /// A whole message.
@@ -81,7 +80,7 @@ pub struct SendQueue {
     sends_parts: bool,
     is_first_lane_only: bool,
     wants_ping: bool,
-    /// The end offset and backend of each lower-priority message that was sent but not yet read by the peer.
+    /// For each lower-priority message that the peer has yet to read: its end in the stream, and its backend.
     unread: VecDeque<(u64, String)>,
     /// The end offset and send time of each large message that bypassed this queue and is still unread.
     unread_urgent: VecDeque<(u64, Instant)>,
@@ -195,7 +194,6 @@ impl SendQueue {
         self.window.confirmed()
     }
 
-    /// Returns the number of bytes sent that the peer has not confirmed yet.
     pub fn unconfirmed_bytes(&self) -> u64 {
         self.window.sent() - self.window.confirmed()
     }

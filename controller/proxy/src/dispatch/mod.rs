@@ -64,7 +64,7 @@ impl Proxy {
         let answered = match named {
             Ok(NamedHost::Unknown) => {
                 let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
-                // Try the path's token first, since it may be valid under a host that looks foreign.
+                // Try the path's token before rejecting a foreign host, since it may be valid there.
                 self.try_answer(parts, body, from, hold, &mut record).await.map_err(|own| match own {
                     ProxyError::BadRequest(Refusal::NoToken) | ProxyError::Unknown if is_foreign => {
                         ProxyError::UnknownHost
@@ -82,8 +82,9 @@ impl Proxy {
             self.undelivered.responded(&record.key_id, backend, answered.as_ref().err().copied());
         }
         let mut response = answered.unwrap_or_else(|own| {
-            // Refuse a form submission in HTML, since after plain text the browser fetches the favicon, which
-            // starts the key's backend. Exempt 503, whose page reloads itself and would lose the form.
+            // Send an error for a form submission as HTML. After plain text, the browser would fetch the
+            // favicon and so start the key's backend. A 503 stays plain, since its page reloads itself and
+            // would lose the form.
             let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
             own.response(is_page, for_key).map(Content::own)
         });

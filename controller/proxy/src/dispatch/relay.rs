@@ -52,7 +52,7 @@ impl Relay {
         (request, Self { method, client, hints })
     }
 
-    /// Builds the client's response, after a save of the backend's files if needed. `token` is the path's.
+    /// Builds the client's response, after saving the backend's files if needed. `token` is from the URL.
     pub(crate) async fn finish(
         self,
         proxy: &Arc<Proxy>,

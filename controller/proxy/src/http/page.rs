@@ -2,7 +2,6 @@
 
 const PAGE: &str = include_str!("page.html");
 
-/// The icon on a status page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageIcon {
     /// A spinner. The page reloads itself after `reload_after_s` seconds.

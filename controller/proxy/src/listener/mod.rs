@@ -37,16 +37,16 @@ const STREAMS_MAX: u32 = 100;
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The HTTP/2 flow control window of a connection. It is large, so that stalled uploads do not block others.
 ///
-/// It also limits the small DATA frames that h2 buffers: each counts as 256 bytes less its length, against
-/// half of this window. So one stream's window fits even in frames of 8 bytes.
+/// It also limits how many small DATA frames h2 buffers. h2 charges each frame 256 bytes minus its length,
+/// against half of this window. That leaves room for one stream's whole window in frames of 8 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Limit on HTTP/2 streams that a client resets before they are accepted; it exceeds what one poll can read.
-/// It also limits the streams that a connection ever resets on errors, as for data long after a refusal.
+/// Limits the HTTP/2 streams that a client resets before they are accepted. One poll cannot read this many.
+/// Also limits the streams that the proxy resets on errors, such as data sent long after a refusal.
 const RESETS_MAX: usize = 8_192;
 /// Pause after a failed accept, to let file descriptors become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
-/// The longest wait for a certificate, which leaves time for the rest of the handshake.
+/// How long a TLS handshake may wait for a certificate. The limit leaves time for the rest of the handshake.
 const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(60);
 /// How long a TLS handshake may take while the proxy shuts down. It allows for a lost packet.
 const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,7 +55,6 @@ const BUSY_POLL: Duration = Duration::from_millis(200);
 /// The first bytes of an HTTP/2 connection that was not negotiated by TLS.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
-/// Serves clients until the proxy is stopping.
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
     // Count this loop as unfinished work, so that a restart does not miss the last accepted connection.
     let _accepting = proxy.wind_down.later.token();
@@ -239,8 +238,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
     }
 }
 
-/// Serves HTTP/2, reading a bounded amount per poll. h2 decodes all readable input before it yields a
-/// request, and buffers cancelled ones until then, so this bounds the memory of a reset flood.
+/// Serves HTTP/2, reading a bounded amount per poll so that a flood of stream resets cannot exhaust memory.
+/// h2 decodes all readable input before it yields a request, and buffers cancelled requests until then.
 async fn serve_http2(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 /// A delivery failure counts once no request has succeeded for this long.
 const LASTING_MS: u64 = 10_000;
-/// A failure that the state cannot confirm counts for this long after it last happened.
+/// A request failure that the cluster's state cannot confirm counts for this long after it last happened.
 const RECENT_MS: u64 = 30_000;
 /// A backend counts as stuck after this long in one state of its start.
 const STARTING_MS_MAX: u64 = 5 * 60 * 1000;

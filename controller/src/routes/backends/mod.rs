@@ -36,7 +36,7 @@ use utoipa::openapi::Type;
 
 /// Maximum pages of [`LIST_LIMIT_MAX`] records scanned for a filter that has no index.
 pub const PAGES_READ_MAX: usize = 10;
-/// Timeout for fetching a backend's resource usage from the controller with its drone's session.
+/// Timeout for fetching a backend's resource usage from the controller that its drone is connected to.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Converts a backend's state to the message for the public status paths, which need no access token.
@@ -254,7 +254,7 @@ async fn list(
         let sealed = next.map(|id| seal_position(secret, &id)).transpose();
         (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
     };
-    // Only the controller with the drone's session knows the usage. Fetch it if the full id was given.
+    // If the full id was given, fetch the backend's resource usage from its drone's controller.
     if let [(id, backend)] = rows.as_slice()
         && query.text("prefix")? == Some(id)
         && query.consistency()? == Consistency::Linearizable

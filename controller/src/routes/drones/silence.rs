@@ -1,7 +1,7 @@
-//! Refuses to declare a drone lost while its heartbeats arrive, because its keys would get second backends.
+//! Refuses to declare a drone lost while its heartbeats arrive, or its keys would get second backends.
 //!
-//! A drone that has just died looks alive for a few heartbeats. The request therefore waits until the drone has missed them
-//! or has sent another, so that a script can power a machine off and declare it lost at once.
+//! A drone that has just died looks alive for a few heartbeats. So the request waits until the drone misses
+//! them or sends another. A script can thus power a machine off and declare it lost at once.
 
 use super::demand;
 use crate::app::{App, Consistency};
@@ -14,9 +14,9 @@ use holdfast_state::files::FileReads;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(200);
-/// A heartbeat recorded this soon after a request to declare its drone lost may have been sent before it.
+/// A heartbeat recorded this soon after a request to declare its drone lost may predate the request.
 const IN_FLIGHT_MS: u64 = 500;
-/// Longest wait for a drone to fall silent. Below a client's timeout; only Plane's drones need longer.
+/// Longest wait for a drone to fall silent. It is below a client's timeout, but too short for Plane's drones.
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) async fn confirm(
         let view = &point.view;
         let is_replay = idempotency.map_or(Ok(None), |it| view.idempotency(&it.key))?.is_some();
         let drone = view.drone_by_name(cluster, name)?.filter(|(_, drone)| drone.incarnation == incarnation);
-        // Skip the check for a retry or for another process of this name, which leave this drone untouched.
+        // Skip the check if the request is a retry or names another drone process: it then changes nothing.
         let Some((_, drone)) = drone.filter(|_| !is_replay) else { return Ok(()) };
         if view.is_declared_lost(&drone)? {
             return Ok(());

@@ -36,7 +36,7 @@ impl Agent {
             backend.noted.durable = backend.noted.durable.max(Some(note.kind));
             let kill_at =
                 if note.boot_id == self.boot_id { self.clock.of_boot_ms(note.kill_boot_ms) } else { now };
-            // A termination requested during the read overrides the one on disk only if it is more forceful.
+            // A termination requested while the disk was read wins only if it is more forceful.
             let asked = backend.end.filter(|end| end.kind > note.kind);
             let kind = asked.map_or(note.kind, |end| end.kind);
             backend.end = Some(End { kind, reason: note.reason, kill_at });
@@ -148,7 +148,8 @@ impl Agent {
         self.let_expire(id, now);
     }
 
-    /// Stops renewing the key of a backend whose end cannot be reported. It stays listed until the expiry.
+    /// Stops renewing the key of a backend whose end cannot be reported. The drone keeps listing the backend
+    /// until the key has expired.
     pub(super) fn let_expire(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.phase = Phase::Unreported;
@@ -169,7 +170,7 @@ impl Agent {
         if let Some(backend) = self.backends.get_mut(id) {
             backend.phase = Phase::Ending;
         }
-        // However long the cleanup takes, the backend's key has expired by this time.
+        // Set a timer for when the backend's key has surely expired, however long the cleanup takes.
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
         let over_at = self.started_at.saturating_add_unsigned(expiry_ms.saturating_add(kill_ms));
         self.timers.set(&id.to_owned(), Some(over_at));
@@ -219,7 +220,7 @@ impl Agent {
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });
             }
-            // The key has expired, so stop deferring its spawns. Other drones may already start them.
+            // The key has expired, so stop deferring its spawns: other drones may already start its backends.
             Phase::Ending => self.confirmed(id),
             Phase::Watched => self.await_guard(id, now),
             Phase::Over => {}
@@ -318,7 +319,7 @@ impl Agent {
             }
             return;
         }
-        // Without a record the key is unknown, so nothing can be reported and the key expires.
+        // Without a journal record, the backend's key is unknown, so it is left to expire unreported.
         self.effects.push(Effect::Forget { backend: id.to_owned() });
         self.drop_finished(id, now);
     }

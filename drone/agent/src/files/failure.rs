@@ -58,7 +58,7 @@ impl Failure {
     }
 }
 
-/// The retry state of an operation on files. Its timeout counts from the first pause, to exclude a download.
+/// The retry state of an operation on files. The timeout starts at the first failure, not during a download.
 pub struct Retry {
     timeout: Duration,
     changes: u32,

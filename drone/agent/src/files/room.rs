@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// Upper bound of the free space that is kept in reserve, which is otherwise a tenth of the disk.
 const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
-/// Upper bound of the reserved space, otherwise a fifth, on a disk that a controller's replica may share.
+/// Caps the reserve of free space on a disk that a controller may share. Below the cap, a fifth is reserved.
 const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
 /// Free space above this fits any save, so the controllers are not told the exact amount.
 const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
@@ -58,7 +58,7 @@ impl DiskSpace {
         self.critical().exceeds(self.free)
     }
 
-    /// Returns whether bytes, and whether inodes, are critically low.
+    /// Returns two flags: whether free bytes are critically low, and whether free inodes are.
     fn criticals(&self) -> [bool; 2] {
         AMOUNTS.map(|amount| amount(self.free) < amount(self.critical()))
     }
@@ -93,8 +93,8 @@ impl DiskSpace {
 
 /// Tracks the disk's free space. Each *round* measures all running keys' growth since a *baseline* round.
 ///
-/// A key is stopped for its growth since the disk became critical. Earlier growth counts only if the disk is
-/// about to be full, and rounds are frequent enough for that growth to be recent.
+/// A key's backend is stopped for its growth since free space became critically low. Earlier growth counts
+/// only if the disk is about to be full, and if rounds are frequent enough for that growth to be recent.
 #[derive(Debug, Default)]
 pub struct DiskTrend {
     free: Usage,
@@ -161,7 +161,7 @@ impl DiskTrend {
     }
 }
 
-/// A backend's `max_bytes` and `max_files`. A tuple keeps the working copy's metadata within one sector.
+/// A backend's `max_bytes` and `max_files`. A tuple is compact, so the stored metadata fits one disk sector.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyLimits(pub Option<u64>, pub Option<u64>);
 
@@ -188,13 +188,14 @@ pub struct KeyUsage {
     at_baseline: Option<Usage>,
     /// [`DiskTrend::consumed`] before the last measurement.
     consumed_then: Usage,
-    /// The earliest and the latest time of the next measurement.
+    /// The next measurement happens between `not_before` and `due`.
     not_before: Instant,
     due: Instant,
 }
 
 impl KeyUsage {
-    /// Starts tracking. Unless `is_within` the limits, the first measurement sets the allowance.
+    /// Starts tracking a key's disk usage. Unless its directory `is_within` the limits, the size that it may
+    /// reach is derived from its first measurement.
     pub fn new(limits: KeyLimits, is_within: bool, now: Instant) -> Self {
         Self {
             limits,
@@ -220,7 +221,7 @@ impl KeyUsage {
         !self.limits.is_unlimited() && now >= self.not_before && (may_exceed || now >= self.due)
     }
 
-    /// Records a measurement, with `consumed` as of its start. Returns any reason to stop the backend.
+    /// Records a measured size, and returns any reason to stop the backend. `consumed` is as of `began`.
     pub fn take(&mut self, used: Usage, consumed: Usage, began: Instant, now: Instant) -> Option<String> {
         self.used = Some(used);
         self.at_baseline.get_or_insert(used);

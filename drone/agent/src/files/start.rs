@@ -11,7 +11,7 @@ use holdfast_types::files::{
 use std::ops::ControlFlow::{Break, Continue};
 use std::time::{Duration, Instant};
 
-/// How long a start waits for other drones, in ttls of its key. Taking files from a failing drone needs one.
+/// How long a start waits for other drones, in ttls of its key. Taking over from a failing drone takes 1 ttl.
 const TIMEOUT_TTLS: u32 = 3;
 /// The shortest timeout of a start. Taking the files from a failing drone needs a minute, and after a cluster
 /// takes over a store, its drones have one ttl to list their unsaved files.
@@ -114,7 +114,7 @@ impl WorkingCopyStart {
             FindBackend => self.emit(copy.find_backend(), Vacate),
             Vacate if event.is_yes() => Err(Failure::NotYet("the key's previous backend has not ended")),
             Vacate => {
-                // This backend holds the key, so the previous one's lease is over.
+                // This backend holds the key, so the previous backend's lease is over.
                 let vacancy = copy.vacate();
                 vacancy.final_save = FinalSave::Due;
                 vacancy.settled = None;
@@ -234,7 +234,7 @@ impl WorkingCopyStart {
 fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> Result<()> {
     let record = &after.record;
     Err(match after.log.verdict {
-        // Check the last save too: a delayed earlier attempt also yields `Done`, but may have named another.
+        // Compare `head` too: a delayed earlier attempt also yields `Done`, but may have opened another save.
         Verdict::Done if record.generation == generation && record.head == head => return Ok(()),
         Verdict::Done | Verdict::Changed => Failure::Changed,
         Verdict::Wait => NEWER_FILES,

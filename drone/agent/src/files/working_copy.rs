@@ -1,4 +1,4 @@
-//! The state of one key's working copy on this drone, and the transitions that need no operation.
+//! The state of one key's working copy on this drone, and its simple transitions.
 
 use super::backlog::{Backlog, SETBACKS_MAX};
 use super::effect::FilesEffect;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// How often an unused, saved working copy is compared with the key's record in the Raft log.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
-/// After this many save attempts without a commit, the working copy is judged like an inherited one.
+/// After this many save attempts without a commit, their ids are forgotten, as if the drone had restarted.
 const OWN_SAVES_MAX: usize = 1_024;
 
 /// Who may write to the working copy. The parent module has the state diagram.
@@ -40,7 +40,7 @@ pub(super) enum FinalSave {
     Due,
     /// The save is in the store, but may not be committed.
     Uploaded { save: Save, parent: Option<SaveId>, reuses: bool },
-    /// The files exceed this limit. They are not read again until a backend or the operator has acted.
+    /// The files exceed the named limit. They are not read again until a backend or the operator has acted.
     TooLarge(String),
 }
 
@@ -63,13 +63,13 @@ pub struct WorkingCopy {
     /// The save ids that this process has allocated since it gave the copy to a backend or last committed.
     /// `None` if it has done neither, or if the copy's metadata file has been replaced since.
     pub(super) own_saves: Option<Vec<SaveId>>,
-    /// The last backend started on a working copy that equalled the last save, and none was uploaded since.
+    /// True if the last backend started on files equal to the last save, and no save was uploaded since.
     pub(super) may_be_unchanged: bool,
     /// The key's last save at the time when the working copy was last closed.
     pub(super) closed_head: Option<Save>,
     /// The last final save failed because of this machine's disk, not the store.
     pub(super) has_disk_failed: bool,
-    /// The newest save in a store that was taken over is damaged. The key cannot start until it is replaced.
+    /// The key's newest save in a taken-over store is damaged, and must be replaced before a start.
     pub(super) awaits_operator: bool,
 }
 
@@ -228,7 +228,7 @@ impl WorkingCopy {
 
     /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // Even if the copy is not marked as open, a start from the earlier epoch may be about to mark it.
+        // `may_be_open` counts too: a start from an earlier epoch may be about to mark the copy as open.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 
@@ -261,7 +261,7 @@ impl WorkingCopy {
         Vec::from_iter(note.map(|note| FilesEffect::FindBackend(note.backend.clone())))
     }
 
-    /// Requests a sync of a vacant working copy, unless it is from an earlier boot, for which it is too late.
+    /// Requests a disk sync of an unused working copy, unless a reboot since has made that pointless.
     pub(super) fn await_sync(&mut self, now: Instant) {
         if let Some(note) =
             self.note.as_mut().filter(|it| !it.facts.is_synced && it.facts.boot_id == self.boot.id)

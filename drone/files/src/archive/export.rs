@@ -16,7 +16,7 @@ use std::time::Duration;
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
 
-/// How often to reread a save's manifest: a third of the time that a read keeps it in the built-in store.
+/// How often to reread a save's manifest. The built-in store keeps a save three times this long after a read.
 const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {
@@ -71,7 +71,7 @@ impl KeyStore {
         }
     }
 
-    /// Keeps `save` from being collected, by reading its manifest periodically until the future is dropped.
+    /// Protects `save` from garbage collection, by rereading its manifest until the future is dropped.
     pub async fn hold(&self, save: SaveId) -> ! {
         loop {
             tokio::time::sleep(HOLD_INTERVAL).await;
@@ -96,8 +96,8 @@ impl KeyStore {
     }
 }
 
-/// Returns (entry, first entry of its node) in archive order. Each directory's entries are contiguous, since
-/// tar sets a directory's time and mode as soon as it meets an entry outside it.
+/// Returns the entries in archive order, each paired with the first hard link to the same file. A directory's
+/// entries are contiguous, since tar sets its time and mode as soon as it meets an entry outside it.
 fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
     let mut by_parent: Vec<u32> = (1..tree.entries.len() as u32).collect();
     by_parent.sort_by_key(|&entry| tree.parent(entry));
@@ -207,7 +207,7 @@ fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
     header
 }
 
-/// Builds the sparse map: a count, then each segment's offset and length. An empty last one sets the size.
+/// Builds tar's sparse map: a count, then each segment's offset and length. An empty segment marks the end.
 fn sparse_map(extents: &[FileExtent], size: u64) -> Vec<u8> {
     let runs = extents.chunk_by(|a, b| a.extent.end() == b.extent.position);
     let mut map = format!("{}\n", runs.clone().count() + 1).into_bytes();

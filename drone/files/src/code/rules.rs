@@ -66,7 +66,7 @@ pub(super) fn inclusion(files: &[IgnoreFile], path: &Path, is_directory: bool) -
     match (decisive, name.filter(|name| is_left_out_by_default(name))) {
         (Some(Match::Ignore(_)), _) => Inclusion::Ignored,
         (_, None) => Inclusion::Included,
-        // Require an exception by name: a broad pattern such as `!app/**` must not upload a secret.
+        // Only a `!` pattern that names the file includes it: a broad `!app/**` must not upload a secret.
         (Some(Match::Whitelist(pattern)), Some(name)) if Path::new(pattern.actual()).ends_with(name) => {
             Inclusion::Included
         }

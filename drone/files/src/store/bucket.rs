@@ -27,7 +27,7 @@ pub(crate) struct Bucket {
     pub url: String,
     pub root: Option<PathBuf>,
     objects: Box<dyn ObjectStore>,
-    /// The client for PUTs once the server has demanded a checksum. Some servers reject that header.
+    /// The client that adds a checksum header to PUTs. Used only if the server demands it, as some reject it.
     checksummed: Option<AmazonS3>,
     requires_checksum: AtomicBool,
     prefix: Path,
@@ -83,7 +83,7 @@ impl Bucket {
         .await
     }
 
-    /// Fails if a `file://` store was never claimed. Its directory alone may be an empty mount point.
+    /// Fails if no cluster ever claimed a `file://` store, whose directory may be an empty mount point.
     pub async fn require_root(&self) -> Result<()> {
         let Some(owners) = self.root.as_ref().map(|root| root.join(Folder::Owners.path())) else {
             return Ok(());
@@ -211,7 +211,7 @@ impl Objects for Bucket {
 
     async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
         let listing = self.list_path(&folder.path()).await?;
-        // A store that does not exist yet has no owner.
+        // Owners may be listed even if the store does not exist yet: it then has none.
         if *folder != Folder::Owners {
             self.require_root().await?;
         }

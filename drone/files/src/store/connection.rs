@@ -61,7 +61,8 @@ impl MeteredClient {
         let wait = Wait { since: Instant::now(), timeout: silence_max, upload_bytes };
         let connection = capture_connection(&mut request);
         let mut response = self.0.request(request);
-        // Must be dropped before `response`, whose drop may hand the connection to another request.
+        // Declare this guard after `response`, so it is dropped first. Dropping `response` may hand the
+        // connection to another request.
         let mut unanswered = AbandonOnDrop(Some(connection.clone()));
         let mut meter = Meter::new(move || socket_of(&connection)?.delivery());
         match turn.watch(&mut meter, wait, &mut response).await.map_err(SendError::Stalled)? {
@@ -120,7 +121,7 @@ fn socket_of(connection: &CaptureConnection) -> Option<Arc<SocketState>> {
 }
 
 struct SocketState {
-    /// Cleared before the socket is closed.
+    /// The socket's descriptor. It is set to `None` before the socket is closed.
     descriptor: Mutex<Option<RawFd>>,
     is_abandoned: AtomicBool,
 }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often progress is sampled. A request that ends sooner is never sampled.
 const TICK: Duration = Duration::from_millis(100);
-/// Progress below this many bytes is ignored, so that a duplicate request's headers do not count.
+/// Progress below this many bytes is ignored, so that the headers of a hedged (resent) request do not count.
 const STEP_BYTES_MIN: u64 = 4 << 10;
 
 #[derive(Debug, Default)]

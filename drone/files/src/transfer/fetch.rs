@@ -15,11 +15,12 @@ use holdfast_types::files::SaveId;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-/// The longest read whose chunks are copied into another buffer. Only that buffer is budgeted.
+/// The longest read whose chunks are copied to another buffer. The memory budget counts only the copy.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
 /// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
-/// Bounds the memory and requests that a forged listing can cost. Real pages average a kilobyte or more.
+/// Limits a listing's pages, so that a forged one costs little memory and few requests. Real pages average a
+/// kilobyte or more.
 const PAGES_MAX: usize = 100_000;
 
 /// The first bytes of a manifest object, with their memory reservation.
@@ -202,7 +203,7 @@ impl KeyStore {
     }
 }
 
-/// Reserves memory for `bytes` of a listing, and returns `prefix`'s data. Frees `prefix` if it must wait.
+/// Reserves `bytes` of memory for a listing. Returns `prefix`'s data, unless it was freed in order to wait.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

@@ -1,4 +1,4 @@
-//! Supervision of a container's command, which the engine starts instead of the guard.
+//! Supervises a command in a container. The container engine starts such a command, not the guard.
 
 use super::protocol::EngineExec;
 use super::streams::{discard, discard_to_end, open_pipe};
@@ -17,7 +17,7 @@ const ENGINE_MS_MAX: i64 = 10_000;
 const START_MAX: Duration = Duration::from_secs(600);
 const START_POLL_MIN: Duration = Duration::from_millis(20);
 const START_POLL_MAX: Duration = Duration::from_secs(1);
-/// Docker closes a command's pipes 4 s after its exit. Pipes still open after this long are another's.
+/// Docker closes a command's pipes 4 s after its exit. Pipes open after this long belong to another process.
 const RELEASE_MAX: Duration = Duration::from_secs(30);
 const RELEASE_POLL: Duration = Duration::from_millis(200);
 
@@ -29,7 +29,7 @@ pub(super) struct InspectedExec {
     pub pid: i32,
     pub running: bool,
     exit_code: Option<i32>,
-    /// True once the command has exited in Podman, which reports the exit code 0 even before that.
+    /// Podman sets this once the command has exited. Its `exit_code` is no proof, since that starts out as 0.
     #[serde(default)]
     can_remove: bool,
 }
@@ -69,7 +69,7 @@ impl EngineExec {
         let mut shared = Vec::new();
         for entry in fs::read_dir(format!("/proc/{}/fd", init.parent))? {
             let link = entry?.path();
-            // Pick the reading ends: the mode of a link in `/proc/PID/fd` shows how it was opened.
+            // Pick the pipes' read ends. The mode of a link in `/proc/PID/fd` shows how it was opened.
             if link.symlink_metadata().is_ok_and(|link| link.mode() & libc::S_IWUSR == 0)
                 && let Ok(pipe) = open_pipe(&link, File::options().read(true))
             {

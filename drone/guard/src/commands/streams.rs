@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The capacity of a pipe.
 const CHUNK_BYTES: usize = 64 * 1024;
-/// The pause after discarding each chunk, since the backend's CPU limit does not cover the guard's work.
+/// Throttles the discarding of output, since the backend's CPU limit does not cover the guard's work.
 const DISCARD_PAUSE: Duration = Duration::from_millis(5);
 /// An empty event mask. [`poll`] then waits only for the other end to close.
 pub(super) const CLOSED: libc::c_short = 0;
@@ -45,7 +45,6 @@ pub(super) fn discard(outputs: &mut Vec<File>, timeout: Option<Duration>) {
     }
 }
 
-/// Discards output until every stream has reached EOF.
 pub(super) fn discard_to_end(mut outputs: Vec<File>) {
     while !outputs.is_empty() {
         discard(&mut outputs, None);

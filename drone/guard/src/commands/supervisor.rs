@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const STACK_BYTES: usize = 256 * 1024;
-/// If a command's stream outlasts its exit by this long, other processes have its output open: Docker ends
-/// the stream at once otherwise, and after 2 s in that case.
+/// If a command's stream outlasts its exit by this long, other processes still have its output open. Docker
+/// ends the stream after 2 s in that case, and at once otherwise.
 const PROMPT_END: Duration = Duration::from_secs(1);
 
 /// A command's first process, which leads its session.
@@ -134,7 +134,7 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("cannot end a command whose caller is gone: {e}"));
         }
-        // Drain pipes, but close a terminal at once to end nested shells. `nohup` jobs don't use it.
+        // Drain pipes, but close a terminal at once to end nested shells. Jobs under `nohup` survive that.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {

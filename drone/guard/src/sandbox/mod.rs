@@ -4,7 +4,7 @@
 //! A thread of the guard builds the namespaces and stays in them, for [`maintenance`]. The main process and
 //! every command join them between fork and exec. The guard's other threads and its init stay outside.
 //!
-//! The guard is the last to hold the namespaces, so the kernel frees their memory after the last report.
+//! The guard holds the namespaces until it exits, so freeing their memory does not delay its last report.
 
 mod account;
 mod maintenance;
@@ -50,7 +50,7 @@ fn system_value(name: libc::c_int) -> u64 {
     u64::try_from(unsafe { libc::sysconf(name) }).unwrap_or(1)
 }
 
-/// Returns the size of a backend's tmpfs, which counts as its memory and must not get it killed.
+/// Returns the size of a backend's tmpfs. It counts as memory, so filling it must not exceed `memory_limit`.
 pub fn scratch_bytes(memory_limit: Option<u64>) -> u64 {
     let of_machine = system_value(libc::_SC_PHYS_PAGES) * system_value(libc::_SC_PAGESIZE);
     memory_limit.map_or(of_machine / 10, |limit| limit / 2).max(SCRATCH_BYTES_MIN)
@@ -93,7 +93,7 @@ impl Plan {
         };
         let passwd = read("/etc/passwd")?;
         let uid = user.map_or(geteuid().as_raw(), Credentials::uid);
-        // Resolve the name here: it may come from a directory service that the backend cannot reach.
+        // Look up the user's name here: it may come from a directory service that the backend cannot reach.
         let known = User::from_uid(Uid::from_raw(uid)).ok().flatten();
         let account = Account {
             name: known.map_or_else(|| ACCOUNT_NAME.to_owned(), |user| user.name),
@@ -136,14 +136,14 @@ pub(crate) struct SandboxEntrance {
     /// The sandbox's root, which differs from the mount namespace's if the drone runs in a chroot.
     root: File,
     terminals: File,
-    /// The device number of the host's `/proc`, which the first process to enter replaces.
+    /// The device number of the host's `/proc`. The first process in the sandbox mounts its own.
     machines_proc: libc::dev_t,
     filter: SyscallFilter,
     pub account: Account,
 }
 
 impl SandboxEntrance {
-    /// Builds a sandbox on a new thread. The caller must not have a PID namespace pending for its children.
+    /// Builds a sandbox on a new thread. Call this before `unshare(CLONE_NEWPID)`.
     pub fn build(arm: &Arm, sandbox: &Sandbox, user: Option<&Credentials>) -> io::Result<Self> {
         let plan = Plan::new(arm, sandbox, user)?;
         let network = HeldNamespace::Backend.open(Pid::this().as_raw())?;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The entry of `/tmp` or `/var/tmp` that contains `path`. Showing all of it keeps a program's libraries
-/// beside it, and the permissions of the directories on the way.
+/// Returns the entry of `/tmp` or `/var/tmp` that contains `path`. The sandbox mounts that whole entry, so
+/// that a program keeps the libraries beside it, and its parent directories keep their permissions.
 fn top_entry(path: &Path) -> Option<PathBuf> {
     ["/tmp", "/var/tmp"].into_iter().find_map(|dir| {
         match path.strip_prefix(dir).ok()?.components().next()? {
@@ -31,7 +31,7 @@ pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
     let named: Vec<PathBuf> =
         files.chain(std::path::absolute(&arm.cwd)).filter(|it| !is_hidden(it)).collect();
     let resolved: Vec<PathBuf> = named.iter().flat_map(|path| path.canonicalize()).collect();
-    // Skip entries that the backends' user owns, which were left by a backend that was not isolated.
+    // Skip entries owned by the backends' user, since a backend without isolation must have left them.
     let is_operators = |entry: &PathBuf| {
         let is_leftover = |owner| uid != 0 && owner == uid && arm.is_user_forced;
         entry

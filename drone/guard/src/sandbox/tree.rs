@@ -39,7 +39,7 @@ impl MountTree {
         Self::at(AT_FDCWD, path.as_ref()).context(path.as_ref().display())
     }
 
-    /// Clones `path` without following links, which another backend could have planted in it.
+    /// Clones the mount at `path` without following symbolic links, which another backend could have planted.
     pub fn without_links(path: &Path) -> io::Result<Self> {
         // Walk the path by hand, since systemd's `RestrictSUIDSGID=` forbids `openat2`.
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;

@@ -49,7 +49,7 @@ pub enum Datum {
 
 impl Datum {
     fn encode(self) -> Body {
-        // Each part of a concatenation is padded to four bytes.
+        // nftables pads each part of a concatenated key to four bytes.
         let with_port = |first: &[u8], port: u16| [first, &port.to_be_bytes(), &[0; 2]].concat();
         let bytes = match self {
             Self::Port(port) => port.to_be_bytes().to_vec(),

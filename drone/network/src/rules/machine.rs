@@ -15,11 +15,11 @@ pub struct MachineFacts {
     pub ips: BTreeSet<IpAddr>,
     /// The addresses in `ips` that are on no local interface, because the machine is behind NAT.
     pub foreign_ips: BTreeSet<IpAddr>,
-    /// The addresses that backends query, each with its resolver.
+    /// Pairs each DNS address that backends query with the real resolver to which their queries are sent.
     pub nameservers: Vec<(IpAddr, IpAddr)>,
-    /// The links on which only drones have enabled IPv4 forwarding, so other forwarded traffic is dropped.
+    /// The links on which IPv4 forwarding is on only for drones. Other forwarded traffic is dropped.
     pub restricted_links: Vec<String>,
-    /// Whether only drones have enabled IPv6 forwarding, so other forwarded traffic is dropped.
+    /// Whether IPv6 forwarding is on only for drones. If so, other forwarded traffic is dropped.
     pub restricts_ipv6: bool,
     /// The name and hardware address of each bridge.
     pub bridges: Vec<(String, [u8; 6])>,

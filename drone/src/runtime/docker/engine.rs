@@ -1,4 +1,5 @@
-//! The connection to the container engine. An outage must not block adoption, so running backends never wait.
+//! The connection to the container engine. Backends that already run never wait for it, so that a restarted
+//! drone can adopt them while the engine is down.
 
 use super::preflight::{self, PreflightError};
 use bollard::Docker;
@@ -108,8 +109,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Checks that the engine's processes are visible, keeping the last result while it is unreachable.
-    /// Returns false if the check should be retried soon.
+    /// Checks that the drone can see the engine's processes. While the engine is unreachable, the last result
+    /// is kept. Returns false if the check should be retried soon.
     pub(super) async fn check(&self) -> bool {
         let visible = match preflight::check(&self.socket).await {
             Ok(()) => Ok(()),

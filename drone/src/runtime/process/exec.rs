@@ -19,13 +19,12 @@ use tokio_util::sync::CancellationToken;
 /// A pipe's largest capacity. Output beyond it after a command's exit is from processes it left behind.
 const LEFT_BYTES_MAX: usize = 1 << 20;
 
-/// The descriptors of a command's streams.
 struct StreamFds {
     /// The command's ends of standard input, output and error, which the guard opens.
     theirs: [OwnedFd; 3],
     input: OwnedFd,
     stdout: OwnedFd,
-    /// `None` with a terminal, which merges both outputs.
+    /// `None` if the command runs in a terminal, which merges stderr into stdout.
     stderr: Option<OwnedFd>,
 }
 
@@ -84,7 +83,7 @@ async fn pass_on(
     let mut buffer = vec![0; PIECE_BYTES_MAX];
     while left > 0 {
         let has_exited = exited.run_until_cancelled(from.readable()).await.is_none();
-        // After the exit, read directly, since tokio may not have noticed the readiness yet.
+        // After the command's exit, read the pipe directly: tokio may not have noticed yet that it has data.
         let read = if has_exited {
             Ok(nix::unistd::read(&from, &mut buffer).unwrap_or(0))
         } else {
@@ -92,7 +91,7 @@ async fn pass_on(
         };
         match read {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-            // A terminal reports its end as an error.
+            // A terminal reports its end as a read error.
             Ok(0) | Err(_) => return,
             Ok(len) => {
                 left = left.saturating_sub(if has_exited { len } else { 0 });

@@ -21,7 +21,7 @@ const INTERVAL_FIRST: Duration = Duration::from_secs(5);
 const SCAN_VALID: Duration = Duration::from_secs(2);
 /// The length of a clock tick in `/proc`.
 const TICK_NS: u64 = 10_000_000;
-/// The names of a backend's supervisors. Only their reaped children's CPU time counts as the backend's.
+/// The processes that supervise a backend. Only the CPU time of their reaped children counts as its usage.
 const SUPERVISORS: [&str; 3] = ["holdfast-guard", "holdfast-init", "holdfast-deputy"];
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Meter {
         Self { began: Instant::now(), latest: Arc::default() }
     }
 
-    /// At the next multiple of `interval`, returns the usage of `guard`'s tree and the machine's ticks.
+    /// Waits for a multiple of `interval`. Returns the usage of `guard`'s process tree, and total CPU ticks.
     async fn measure(&self, guard: i32, interval: Duration) -> Option<(Used, u64)> {
         sleep(interval - Duration::from_nanos_u128(self.began.elapsed().as_nanos() % interval.as_nanos()))
             .await;

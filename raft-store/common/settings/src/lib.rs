@@ -38,7 +38,6 @@ const PREFIX: &str = "HOLDFAST";
 const RUST_LOG: &str = "RUST_LOG";
 /// Id and name of the flag whose value must stay off the command line, which every local user can read.
 const SECRET: (&str, &str) = ("access_token", "token");
-/// Largest settings file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 /// Maximum bytes to show of an invalid value, or of an error that contains one.
 const QUOTE_BYTES_MAX: usize = 1024;
@@ -182,7 +181,7 @@ fn config_flag(args: &[OsString]) -> Option<OsString> {
 }
 
 fn parse_table(text: &str) -> Result<DeTable<'_>, String> {
-    // Skip the parser's thread if there is no settings file.
+    // Without a settings file, avoid starting the thread on which `parse_toml` runs.
     if text.is_empty() {
         return Ok(DeTable::new());
     }

@@ -1,6 +1,7 @@
 //! Detects environment variables whose names are misspelt settings.
 //!
-//! Such a name stops the program, so matching is strict. A test checks other Holdfast programs' variables.
+//! Such a name stops the program, so only close matches count. A test checks that the variables of other
+//! Holdfast programs are not mistaken for misspellings.
 
 use super::{PREFIX, variable};
 use clap::parser::ValueSource;
@@ -17,7 +18,7 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject `HOLDFAST_CONFIG` if this program does not read it, or it could target the wrong cluster.
+        // Reject an unused `HOLDFAST_CONFIG`: ignoring it could send commands to the wrong cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))

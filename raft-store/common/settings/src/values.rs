@@ -19,7 +19,7 @@ pub fn checked(
     move |text| check(flag, text).map(|()| text.to_owned())
 }
 
-/// Parses `--lease`. Warns if `renew` is omitted: it is then 30 s for compatibility, unlike without the flag.
+/// Parses `--lease`. Warns if `renew` is omitted: for compatibility it is then 30 s, not the usual 10 s.
 pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     let lease: LeaseConfig = text.parse()?;
     if !text.contains("renew") {
@@ -34,7 +34,6 @@ pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
     Ok(lease)
 }
 
-/// Returns a parser for a whole number within `bounds`.
 pub fn number<T: FromStr + PartialOrd + Debug + Clone>(
     flag: &'static str,
     bounds: RangeInclusive<T>,

@@ -94,8 +94,8 @@ pub struct FilesSources<'a> {
 }
 
 impl<'a> FilesSources<'a> {
-    /// Returns the backup's list of store owners, as far as it is in the history of the replicas or of the
-    /// restored state. Any further owners are from another branch that has written to the backup.
+    /// Returns the backup's list of store owners, up to the last one that is in the history of the replicas
+    /// or of the restored state. Later owners are diverged clusters that have also written to the backup.
     pub fn shared_claims(&self) -> &'a [StoreClaim] {
         let backup = self.backup;
         let last = backup.iter().rposition(|(id, _)| self.belongs(id));
@@ -118,7 +118,7 @@ impl<'a> FilesSources<'a> {
     /// backup. `head` is the key's latest save in the backup's last run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
-        // Reject saves newer than the last backup run's: another restored cluster left them in the backup.
+        // Reject a save newer than `head`: a different restored cluster must have left it in the backup.
         let is_owners = taken.len() == self.backup.len();
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }

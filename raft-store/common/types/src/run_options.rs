@@ -146,7 +146,6 @@ impl LiveCheck {
         with_failures(failures: u32) = Some(failures);
     }
 
-    /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
         for (field, value, max) in [
             ("spawn_config.live.every_seconds", self.every_seconds, LIVE_EVERY_SECONDS_MAX),

@@ -101,7 +101,7 @@ pub(crate) fn revoke_access_tokens(
 ) -> Result<Result<(), Refusal>, StateError> {
     let known = cx.view().access_tokens()?.into_iter();
     let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
-    // An expiring token does not count: the cluster would be left without an administrator later.
+    // An admin token must remain. One that expires does not count, as it would leave no administrator later.
     if revoked.iter().any(|(_, token)| is_admin(token))
         && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
     {

@@ -28,7 +28,7 @@ use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
 
-/// Maximum number of per-template alarm cursors that one entry reads, with room for deleted templates'.
+/// Maximum per-template alarm cursors that one entry reads. It allows for cursors of deleted templates.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 pub(super) fn wake_key(
@@ -112,8 +112,8 @@ pub(super) fn change_alarm(
     Ok(outcome)
 }
 
-/// Builds a waiting alarm, or refuses if the template is missing or a limit is reached. `known_at` is a log
-/// index at which the caller saw the template. A template created later only shares its name.
+/// Builds a waiting alarm, or refuses if the template is missing or a limit is reached. The caller saw the
+/// template at log index `known_at`, so a template of the same name created later counts as missing.
 fn new_alarm(
     cx: &Context,
     key: &KeyConfig,
@@ -143,7 +143,7 @@ fn new_alarm(
     }
 }
 
-/// Rings a batch of due alarms. Templates share the batch equally, so one's burst cannot delay the others.
+/// Rings a batch of due alarms. Templates get equal shares of it, so a burst in one cannot delay the others.
 pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
     let mut due = Vec::new();
     let mut next_at_ms = Vec::new();
@@ -195,7 +195,7 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
     let held = cx.view().key(&key.namespace, &key.name)?;
     let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
     let mut due = Due { version: 0, at_ms: cx.now_ms };
-    // Carry over the back-off. Otherwise a backend that sets an immediate alarm and crashes would evade it.
+    // Carry over the restart back-off, or a backend that sets an immediate alarm and crashes would evade it.
     if let Some((id, last)) = cx.view().last_backend(&key)?
         && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
     {
@@ -229,7 +229,8 @@ pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
-/// Returns true if a rung alarm keeps `backend` from idling out, unless it tried to change the alarm unread.
+/// Returns true if an alarm that has rung keeps `backend` from being stopped as idle. It does not if the
+/// backend tried to change the alarm without having read it.
 pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
     Ok(alarm.is_some_and(|alarm| {
@@ -239,14 +240,14 @@ pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Resul
     }))
 }
 
-/// Ends the key's alarm if the backend `ended` started after it rang, and exited with 0 unprompted.
+/// Ends the key's alarm if the backend `ended` started after the alarm rang, and exited with 0 on its own.
 pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
     let KeyConfig { namespace, name, .. } = &ended.key;
     let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
     if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
         return Ok(());
     }
-    // The backend may have moved its alarm before doing the work, so the old alarm also awaits a save.
+    // An alarm that the backend moved before doing its work must also be remembered until that work is saved.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(namespace, name)?
         && alarm.rung_index.is_some_and(|index| index < ended.token)

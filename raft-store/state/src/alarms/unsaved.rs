@@ -6,8 +6,9 @@
 //! ```
 //!
 //! An unsaved alarm starts no backend, so a slow save repeats no work. Each change of the key's files record
-//! re-evaluates the alarm. The leader proposes [`crate::alarms::AlarmCommand::Settle`] for two events that
-//! the log lacks: the home drone falls silent, or a running backend begins a save after the alarm ended.
+//! re-evaluates the alarm. Two events are not in the Raft log, so the leader proposes
+//! [`crate::alarms::AlarmCommand::Settle`] for them: the key's home drone falls silent, or a running backend
+//! begins a save after the alarm ended.
 
 use super::reads::{AlarmReads, AlarmResults};
 use super::records::{AlarmRecord, UnsavedAlarm};

@@ -31,7 +31,7 @@ pub(super) fn has_lasting_alarms(cx: &Context) -> bool {
     cx.format_level >= FORMAT_LEVEL_LASTING_ALARMS
 }
 
-/// Writes or deletes an alarm, with its index and counts. It stops keeping the key unless `new` has rung.
+/// Writes or deletes an alarm, with its index and counts. Only an alarm that has rung keeps its key running.
 pub(crate) fn replace_alarm(
     cx: &mut Context,
     namespace: &str,
@@ -82,7 +82,7 @@ pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
     cx.txn.put(Table::Meta, row_keys::ALARM_COUNTS.to_vec(), cx.encode(counts));
 }
 
-/// Stops keeping a key that only its alarm kept, and restarts its backend's idle timer.
+/// If only its alarm keeps the key running, stops keeping it running and restarts its backend's idle timer.
 fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     if !cx.view().key_rules(namespace, name)?.is_by_alarm {
         return Ok(());

@@ -5,7 +5,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
-/// A Holdfast drone is ineligible after missing this many heartbeats. Controllers avoid it much sooner.
+/// A Holdfast drone that misses this many heartbeats is refused new backends. Controllers avoid it sooner.
 const HEARTBEATS_MISSED_MAX: u64 = 10;
 
 /// The requirements that a key's ttl places on a drone, such as the age of its last heartbeat.
@@ -37,7 +37,7 @@ impl Demand {
     }
 
     /// Returns the maximum heartbeat age for any drone, a third of the ttl. A new backend's lease counts from
-    /// the drone's last heartbeat, and must have half of its time to the soft deadline left.
+    /// the drone's last heartbeat, so this leaves it at least half of the time until its soft deadline.
     pub fn any_heartbeat_age_ms_max(&self) -> u64 {
         if self.format_level < FORMAT_LEVEL_OWN_LEASES {
             return self.formed.renew_ms / 2;

@@ -66,7 +66,7 @@ pub(super) fn change_files(
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
-        // Extend the wait for drones' unsaved files, so that a drone that is still reopening some is kept.
+        // This drone is still reporting unsaved files after a take-over, so extend the time allowed for that.
         store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     }
     if record.loss != before.loss

@@ -28,7 +28,7 @@ pub(super) fn update_versions(
         FilesChange::Open { continues, .. } => {
             let Some((id, backend)) = cx.view().last_backend(key)? else { return Ok(()) };
             let Some(from) = backend.template else { return Ok(()) };
-            // Create no undo if the backend continues an unsaved working copy: it would discard those writes.
+            // If the backend continues an unsaved working copy, an undo would discard its writes.
             if !continues {
                 create_undo(cx, key, id, &from, before, record)?;
             }
@@ -40,8 +40,8 @@ pub(super) fn update_versions(
     }
 }
 
-/// Clears a version history of only failed starts once an operator or a backend without a template takes the
-/// files. Someone may rely on the files from then on, so every later start must have the `files` option.
+/// Clears a key's version history that has only failed starts, once an operator or a backend without a
+/// template takes the files. They may now matter, so every later start must have the `files` option.
 fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
     let view = cx.view();
     if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES
@@ -69,7 +69,8 @@ pub(crate) fn begin_period(
     record: &FilesRecord,
 ) -> Result<(), StateError> {
     let view = cx.view();
-    // A rollback copies an old version. The copy counts as served if the key has served with the original.
+    // A rollback stores a copy of an old template version. A key that served with the original counts as
+    // having served with the copy.
     let is_copy = match view.key_versions_of(key, &from.name)?.and_then(|versions| versions.served()) {
         Some(own) if own != from.version => {
             view.version_order(&from.name, own)? == view.version_order(&from.name, from.version)?
@@ -94,7 +95,7 @@ pub(crate) fn begin_period(
     change_key_versions(cx, key, begin).map(drop)
 }
 
-/// Updates the version history after the files were replaced. Only a restore brings back the save's version.
+/// Updates the version history after the files were replaced. A restore brings back its save's version.
 fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save) -> Result<(), StateError> {
     let undo = cx.view().undo(key)?;
     if undo.is_some() {
@@ -107,8 +108,8 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default()).map(drop);
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            // Skip the undone start's version, unless it is a rollback's copy of the key's own version, whose
-            // original may have been deleted.
+            // Skip the template version whose start is undone. The exception is a rollback's copy of the
+            // version that the key already ran, since the original may have been deleted.
             let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
             known
                 .periods
@@ -127,7 +128,7 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
     let restore = |versions: &mut KeyVersions| {
         versions.begin(period);
         if undo.is_none() {
-            // Forget the key's failures with a new version, because they happened with different files.
+            // Forget the key's failure to move to a new version, since it happened with different files.
             versions.setback = None;
         }
     };

@@ -14,7 +14,7 @@ pub enum KeySettingsCommand {
     Delete {
         namespace: String,
         name: String,
-        /// The deletion's last step. Until then the key is suspended, as its backend could set an alarm.
+        /// True for the last step. Until then the key is suspended, as its backend could set an alarm.
         is_last: bool,
     },
 }

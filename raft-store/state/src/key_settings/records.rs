@@ -2,7 +2,7 @@ use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The quota charged per row in addition to its text. A host name's row also stores a key and a template.
+/// The bytes of quota charged per row besides its text. They cover the key and template in a host name's row.
 const ROW_BYTES: usize = 256;
 
 impl OneVersion for KeySettings {}

@@ -44,12 +44,13 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key_versions(key)?.filter(|versions| versions.template == template))
     }
 
-    /// Returns a version's sort position. The copy that an automatic rollback stores sorts as its original.
+    /// Returns a template version's sort position. An automatic rollback's copy sorts as its original.
     fn version_order(&self, name: &str, version: u64) -> Result<u64, StateError> {
         Ok(self.template_version(name, version)?.and_then(|stored| stored.stands_for).unwrap_or(version))
     }
 
-    /// Returns up to `limit` keys that last served with `version`, and have or have not failed to leave it.
+    /// Returns up to `limit` keys that last served with `version` of a template. `has_setback` selects either
+    /// the keys that have failed to move to another version, or the rest.
     fn keys_of_version(
         &self,
         name: &str,
@@ -122,7 +123,8 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if a key's failure to upgrade is obsolete, as the current version is a copy of its `own`.
+/// Returns true if a key's failure to upgrade is obsolete, because the template's current version is now a
+/// copy of the key's `own` version.
 fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &TemplateRecord) -> bool {
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }

@@ -111,7 +111,7 @@ impl Plan {
                 ("--files-store", store_url.clone()),
                 ("--runtime", "process".to_owned()),
                 ("--ip", Ipv4Addr::LOCALHOST.to_string()),
-                // Run backends as the user who started `dev`, since switching users needs privileges.
+                // `root` means that backends keep the user of `dev`. Switching users needs privileges.
                 ("--backend-user", "root".to_owned()),
                 ("--isolate-backends", args.isolate_backends.to_string()),
                 ("--shared-user", (!args.isolate_backends).to_string()),

@@ -138,7 +138,7 @@ fn read_input(mut to: DuplexStream) -> io::Result<()> {
     }
 }
 
-/// Forwards standard input. Returns only on failure, so that truncated input is not passed as complete.
+/// Forwards standard input. Returns only on failure, so that the command never takes cut input as complete.
 async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
     if is_interactive {
         let was_terminal = io::stdin().is_terminal();
@@ -193,7 +193,7 @@ async fn pass_output(execution: &Execution) -> Result<ExecExit, CliError> {
         if let Some(exit) = output.exit.take() {
             return print(output).await.map(|()| exit);
         }
-        // Wrap the read's error, so that the earlier output is fully printed before it is reported.
+        // Defer a read error, so that the earlier output is fully printed before the error is reported.
         let next = async { Ok::<_, CliError>(execution.read().await) };
         let ((), next) = tokio::try_join!(print(output), next)?;
         output = next?;
@@ -231,7 +231,7 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
     };
     let raw_mode = (interactive && tty).then(RawMode::enter);
     let ended = tokio::select! {
-        // Poll the signal first, so that it wins over the end of input that it causes.
+        // Poll for signals first: a signal may also end the input, and the signal is what must be reported.
         biased;
         signal = ends.next() => Ok(ExecExit { code: Some(128 + signal), problem: None, timed_out: false }),
         exit = pass_output(&execution) => exit,

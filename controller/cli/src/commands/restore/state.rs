@@ -162,7 +162,7 @@ fn choose(
 }
 
 /// Asks the operator to confirm a state whose cluster was itself restored, since a practice restore looks
-/// just like a real one. `store` is the location of the parent's state, or `None` if that is local.
+/// just like a real one. `store` holds the state of the original cluster, and is `None` if that is local.
 fn confirm_branch(
     here: &ThisMachine,
     args: &RestoreArgs,

@@ -41,7 +41,7 @@ pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Resul
     )))
 }
 
-/// Reports `target`'s last good backup run to the cluster, whose restored state predates that run's end.
+/// Tells the cluster of the last good backup in `target`, which ended after the restored state was taken.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);

@@ -93,7 +93,7 @@ impl ThisMachine {
         self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
     }
 
-    /// Moves the controller's data aside and creates an empty data directory. Leaves the file replica.
+    /// Moves the controller's data aside and creates an empty data directory. Its copy of keys' files stays.
     pub(super) fn set_controller_aside(&self) -> Result<(), CliError> {
         if let Some(dir) = set_aside(&self.layout.data, &[CONTROLLER_DATA])? {
             self.out.note(&format!("the old controller's data is set aside in {}", dir.display()));
@@ -124,7 +124,7 @@ impl ThisMachine {
     }
 }
 
-/// Takes over the identity of the machine saved in `file`. `present` is from an earlier run, if any.
+/// Takes over the identity of the machine saved in `file`. `present` is this machine's identity, if any.
 async fn take_place_of(layout: &Layout, file: &Path, present: Option<Machine>) -> Result<Machine, CliError> {
     let saved = archive::machine_in(layout, file).await?;
     let Machine { name, address, .. } = &saved;

@@ -17,7 +17,7 @@ pub(super) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128))
 }
 
-/// Returns true if `signal` asks this program to stop waiting for anything but the command's exit.
+/// Returns true for SIGINT and SIGTERM, after which this program waits only for the command's exit.
 pub(super) fn is_stop(signal: i32) -> bool {
     matches!(signal, SIGINT | SIGTERM)
 }
@@ -46,8 +46,8 @@ pub(super) struct Decisions {
     told: Update,
     /// The latest hard deadline that the guard has acknowledged.
     guarded_until: i64,
-    /// When this process noticed that `guarded_until` had passed. If this process was paused, a newer
-    /// acknowledgement may still be unread.
+    /// When this process noticed that `guarded_until` had passed. If this process was paused, the guard's
+    /// acknowledgement of a later deadline may still be unread.
     unguarded_since: Option<i64>,
     /// The pid of the command's main process, while it runs.
     pub(super) main: Option<i32>,
@@ -120,7 +120,7 @@ impl Decisions {
 
     fn lose(&mut self, why: Lost) {
         self.lost = Some(why);
-        // Only `NotHolder` needs an explicit kill, since the guard enforces deadlines by itself.
+        // Kill the command only on `NotHolder`. The guard enforces a lease's deadlines by itself.
         if why == Lost::NotHolder {
             self.told.end = Some(EndNow::Hard);
         }
@@ -132,8 +132,8 @@ impl Decisions {
                 self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(RunAction::Tell(self.told))
             }
-            // `keys stop` cut the lease short. The guard ignores earlier deadlines, so tell it to end the
-            // command explicitly.
+            // `keys stop` cut the lease short. The guard never moves a deadline to an earlier time, so tell
+            // it explicitly to end the command.
             Event::Lease(LeaseState::Lost(Lost::Deadline, deadlines))
                 if update(deadlines).soft_boot_ms < self.told.soft_boot_ms && self.told.end.is_none() =>
             {
@@ -184,7 +184,7 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // The guard is no longer overdue, because the command's other processes get a grace period.
+                // The guard's final report is not due yet: the other processes now get a grace period.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }

@@ -40,13 +40,12 @@ pub(crate) struct RollArgs {
 /// The keys that failed to start with the newest version, each with the cause.
 type FailingKeys = BTreeMap<KeyConfig, String>;
 
-/// A snapshot of the template's kept keys.
 struct KeptKeys {
     version: u64,
     now: ClusterTime,
     /// The keys that should run the newest version.
     keys: Vec<TemplateKey>,
-    /// Keys that are suspended and would not start again, or whose holder is not from the template.
+    /// Keys left alone: they are suspended and would not restart, or their holder is not from the template.
     skipped: Vec<KeptKeyInfo>,
 }
 
@@ -140,7 +139,8 @@ fn too_slow(why: &str) -> CliError {
 }
 
 impl KeptKeys {
-    /// Reads the kept keys that are not `failing`. Reads the version last, so that no backend is newer.
+    /// Lists the kept-running keys that are not `failing`. Reads the template's version last, so that no
+    /// listed backend has a newer one.
     async fn read(
         restarter: &Restarter<'_>,
         history: &TemplateHistory,
@@ -192,8 +192,8 @@ impl KeptKeys {
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
         let mut key =
             unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
-        // Do not restart a backend that has the newest version. Lower `token`, since only failures of
-        // backends with a higher fencing token count.
+        // Do not restart a backend that has the newest version. Only failures of backends with a fencing
+        // token above `token` count, so lower it to include this backend.
         if !self.is_outdated(&key) && key.running.take().is_some() {
             key.token = key.token.saturating_sub(1);
         }

@@ -87,7 +87,6 @@ pub(crate) async fn answer(
 struct DeliveryState<'a> {
     question: &'a str,
     route: Arc<Route>,
-    /// The number of backends tried so far.
     tried: usize,
     until: Instant,
     host: HeaderValue,
@@ -130,7 +129,7 @@ async fn deliver(
         if left().is_zero() {
             return Err(ProxyError::NotReplaced);
         }
-        // If this backend is about to end, count its successor now, since the next route lookup starts it.
+        // Limit the backends tried. If this one is ending, count its successor, which the next lookup starts.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(ProxyError::Exited);
         }

@@ -25,7 +25,7 @@ pub struct BackupGeneration {
     pub bytes: u64,
     /// The number of keys that were damaged or not copied. They keep the previous generation's saves.
     pub failed_keys: u64,
-    /// The number of this generation's backup of the controllers.
+    /// The number that identifies the backup of the controllers' state made with this generation.
     pub controllers: Option<u64>,
     /// When the next generation was made, by the backup's own clock. Age counts from here, so that a gap
     /// between backup runs expires nothing.
@@ -82,7 +82,7 @@ impl GenerationIndex {
             };
             let [is_hourly, is_daily] = [HOUR_MS, DAY_MS].map(&mut is_last_of);
             let Some(superseded_ms) = it.superseded_ms else { return true };
-            // The new generation does not count yet, because its run may still find damage.
+            // Keep the last good generation before the new one, whose run may still find damage.
             let is_last_good = is_last_of(u64::MAX);
             let age_ms = self.clock_ms.saturating_sub(superseded_ms);
             let is_scheduled = age_ms < HOUR_MS || (is_hourly && age_ms < DAY_MS) || is_daily;

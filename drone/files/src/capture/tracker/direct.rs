@@ -37,8 +37,8 @@ pub(super) struct DirectWrites {
 }
 
 impl DirectWrites {
-    /// Waits until every write that has moved the file's stamp has landed, or fails if that cannot be
-    /// ensured. `dir` is the tracked directory. New writes to the file block meanwhile.
+    /// Waits until every write that has already changed the file's timestamp has stored its data, or fails if
+    /// that cannot be ensured. `dir` is the tracked directory. New writes to the file block meanwhile.
     pub fn wait(&self, file: &File, dir: &Path) -> io::Result<()> {
         // Don't retry an unsupported call: ext4 logs an error for each attempt.
         if self.failure.get() == Some(ErrorKind::Unsupported) {
@@ -46,7 +46,7 @@ impl DirectWrites {
         }
         let stamp = Stamp::of(&rustix::fs::fstat(file)?).ok_or(ErrorKind::InvalidInput)?;
         let len = stamp.node.size.min(SCRATCH_BYTES_MAX);
-        // On ext4 the wait opens the file for writing, which would make a freshly built program fail to exec.
+        // On ext4, the wait for direct writes opens the file for writing, so executing it would fail.
         let is_new_program = stamp.node.mode & 0o111 != 0 && !stamp.is_past();
         let result = match rustix::fs::fstatfs(file)?.f_type as u32 {
             // A write that lands in an empty file changes its size, which is a part of the stamp.
@@ -84,7 +84,7 @@ struct MoveExtent {
     moved_blocks: u64,
 }
 
-/// Defragments `scratch` with `file` as the donor. `scratch` is a hole, so no block is exchanged.
+/// Waits for `file`'s direct writes by exchanging blocks with `scratch`. That is a hole, so none are moved.
 fn exchange_no_blocks(file: &File, scratch: &File) -> io::Result<()> {
     const EXT4_IOC_MOVE_EXT: u32 = 0xC028_660F;
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -95,7 +95,7 @@ fn exchange_no_blocks(file: &File, scratch: &File) -> io::Result<()> {
         return Ok(());
     }
     let error = io::Error::last_os_error();
-    // Older kernels report the hole as `ENODATA`.
+    // Older kernels fail with `ENODATA` because `scratch` has no blocks. That counts as success.
     if error.raw_os_error() == Some(libc::ENODATA) { Ok(()) } else { Err(error) }
 }
 
@@ -114,7 +114,7 @@ struct DedupeRange {
     padding: u32,
 }
 
-/// Deduplicates `scratch` against `file`. Their first bytes differ, so no block is shared.
+/// Waits for `file`'s direct writes by deduplicating `scratch` against it. They differ, so nothing is shared.
 fn share_no_blocks(file: &File, scratch: &File, len: u64) -> io::Result<()> {
     const FIDEDUPERANGE: u32 = 0xC018_9436;
     const FILE_DEDUPE_RANGE_DIFFERS: i32 = 1;

@@ -12,7 +12,7 @@ pub(super) fn is_stale(error: Errno) -> bool {
     matches!(error, Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NXIO)
 }
 
-/// Caches descriptors of the root and the last opened directory. Drop it between passes, as it pins them.
+/// Caches descriptors of the root and the last opened directory. Drop it after each pass, to close them.
 pub(crate) struct Dirs {
     path: PathBuf,
     root: OwnedFd,
@@ -23,7 +23,7 @@ pub(super) enum Lookup<'a> {
     Open(BorrowedFd<'a>),
     /// This directory on the path was renamed or removed.
     Moved(Id),
-    /// The mirror has no path from the root to the directory.
+    /// The in-memory mirror of the tree has no path from the root to the directory.
     Orphaned,
 }
 

@@ -1,4 +1,4 @@
-//! Updates a mirror. The directory may change meanwhile, and a refresh may be interrupted between tasks.
+//! Updates a directory's in-memory mirror, even as it changes. A refresh may be interrupted between tasks.
 
 use super::dirs::{Dirs, Lookup, is_stale};
 use super::mirror::{Id, Name, ROOT};
@@ -24,7 +24,7 @@ pub(crate) enum Purpose {
     Scan,
     /// Find all changes.
     Update,
-    /// Find all changes while the writers are stopped.
+    /// Find all changes, while the processes that write the files are paused or gone.
     Stop,
 }
 
@@ -45,7 +45,7 @@ impl Tracker {
         self.tasks.append(&mut self.later);
         self.run_tasks(&mut dirs, pace)?;
         if self.mirror.first_orphan().is_some() && !self.has_answer() {
-            // The other half of a rename may have arrived since.
+            // An inode has lost its name. If it was renamed, its new name may have arrived by now.
             self.drain();
             self.tasks.append(&mut self.later);
             self.run_tasks(&mut dirs, pace)?;
@@ -55,7 +55,7 @@ impl Tracker {
         check_count(self.mirror.entries())?;
         check_names(self.mirror.text_bytes())?;
         let is_complete = self.is_complete();
-        // Refreshes try to watch every inode only while the backend is paused, so only those end a shortage.
+        // A shortage of inotify watches is over only if the refresh has tried to watch every inode.
         if is_complete && !self.is_refused && (purpose == Purpose::Stop || self.candidates.is_empty()) {
             self.shortage = None;
         }
@@ -120,7 +120,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Bounds the tracker's memory at three times a save's limits, since removed entries count for a while.
+    /// Fails if the tracker exceeds three times a save's limits. The slack is for removed entries.
     fn check_memory(&self) -> Result<()> {
         check_count(self.mirror.entries().max(self.mirror.inode_count()) / 3)?;
         check_count((self.tasks.len() + self.later.len()) / 3)?;
@@ -247,7 +247,7 @@ impl Tracker {
                 self.unlink(parent, &name);
             }
             dirs.forget();
-            // Relist the subtree where needed, since exclusions and the depth limit are applied on listing.
+            // Exclusions and the depth limit apply when a directory is listed, so relist the moved subtree.
             let has_patterns = !self.exclude.is_empty() && !planted(Bug::RenameKeepsExclusions);
             for (below, distance) in self.mirror.directories_below(id) {
                 if has_patterns || depth + distance >= DEPTH_MAX {
@@ -265,7 +265,7 @@ impl Tracker {
         self.enqueue(id);
     }
 
-    /// Records a possible rename in `dir`. Without inotify, the two directories' stamps reveal it anyway.
+    /// Records a possible rename in `dir`. Without inotify, directory timestamps reveal renames instead.
     fn note_rename(&mut self, dir: Id) {
         if self.is_watched() {
             self.renamed_in.insert(dir);
@@ -293,7 +293,7 @@ impl Tracker {
         match self.mirror[id].kind() {
             Kind::Directory => self.visit_directory(dirs, id, pace),
             Kind::Symlink => self.visit_symlink(dirs, id),
-            // A FIFO stays a candidate, since not every write to it raises an event.
+            // A FIFO remains a candidate for polling, since not every write to it raises an inotify event.
             Kind::Fifo => self.visit_by_name(dirs, id),
             Kind::File => {
                 let is_known = !self.changes.unread.contains(&id) && !self.changes.doubtful.contains(&id);
@@ -306,8 +306,8 @@ impl Tracker {
         }
     }
 
-    /// Returns true if a read lease, which can fail a backend's `open`, may be taken: while the backend is
-    /// paused, or on an idle file when there are too many to poll.
+    /// Returns true if a read lease may be taken on the file. A lease can fail a backend's `open`, so it is
+    /// taken only while the backend is paused, or on an idle file when there are too many files to poll.
     fn may_lease_now(&mut self, id: Id) -> bool {
         self.has_many_candidates |= self.candidates.len() as u64 >= WATCHED_ENTRIES_MIN;
         self.purpose == Purpose::Stop
@@ -325,7 +325,7 @@ impl Tracker {
         Ok(self.stamp_by_name(dirs, id)?.map(|stamp| self.observe(id, stamp)).is_some())
     }
 
-    /// Visits a link. Always rereads the target, since a new link may reuse the old inode number and stamp.
+    /// Always rereads a symlink's target, since a new link may reuse the inode number and timestamps.
     fn visit_symlink(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         let Some((pinned, _)) = self.find(dirs, id, |dir, name| inspect(dir, name))? else {
             return Ok(false);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// A save refers to at most this many objects, plus two for each pack that its chunks would fill.
 const OBJECTS_BASE_MAX: u64 = 32;
-/// A code upload with at most this many new bytes may put off compaction: see [`DEFERRED_OBJECTS_MAX`].
+/// A code upload with at most this many new bytes may put off compaction, up to [`DEFERRED_OBJECTS_MAX`].
 const SMALL_UPLOAD_BYTES: u64 = 512 << 10;
 const DEFERRED_OBJECTS_MAX: u64 = 256;
 
@@ -102,7 +102,7 @@ impl Inventory {
         slot.used = slot.used.saturating_sub(chunk.stored_len.into());
     }
 
-    /// Marks the `lost` objects as leaving, so that the next save does not refer to them.
+    /// Marks the `lost` objects to be dropped, so that the next save does not refer to them.
     pub fn abandon(&mut self, lost: &[ObjectName]) {
         self.slots
             .iter_mut()
@@ -114,14 +114,15 @@ impl Inventory {
     /// unused objects go first, which bounds the store's size. The least used follow until few enough remain,
     /// which bounds a download's requests. `unsent` bytes are still to be stored.
     ///
-    /// Live saves compact rarely but in bulk: a few chunks moved beside volatile ones would soon move again.
+    /// A running backend's saves compact rarely but in bulk. A few chunks moved into an object with
+    /// frequently changing data would soon have to move again.
     pub fn mark_for_compaction(&mut self, own: SaveId, mut unsent: u64, is_running: bool) -> bool {
         let mut slots: Vec<&mut Slot> =
             self.slots.iter_mut().flatten().filter(|it| it.references > 0).collect();
         let used: u64 = slots.iter().map(|slot| slot.used).sum();
         let unused: u64 = slots.iter().map(|slot| slot.object.size().saturating_sub(slot.used)).sum();
         let mut objects_max = OBJECTS_BASE_MAX + 2 * used / PACK_BYTES as u64;
-        // A pack is sent when the next chunk does not fit, and the manifest is an object even without chunks.
+        // Estimate the objects still to write. A pack may be a block short, and the manifest adds one.
         let to_come = |unsent: u64| unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
         let own_packs = slots.extract_if(.., |slot| slot.object.save == own).map(|slot| slot.object.len);
         unsent += own_packs.map(u64::from).sum::<u64>();
@@ -176,8 +177,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// Returns true if under 40 % of the object is used, or less than its manifest's overhead. At 50 %, most
-    /// saves of a database would copy a block, since they use just under half of the previous object.
+    /// Returns true if under 40 % of the object is used, or less than its manifest's overhead. A limit of 50
+    /// % would make most saves of a database copy a block, as they use just under half of the last object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }

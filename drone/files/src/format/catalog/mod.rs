@@ -219,7 +219,7 @@ impl Catalog {
         Ok((leaf, first..last, end))
     }
 
-    /// Encodes the leaf in use, and splits it or merges it with its neighbours.
+    /// Encodes the open leaf if it has changed, splitting it or merging it with its neighbours as needed.
     fn close(&mut self) -> Result<()> {
         let Some(OpenLeaf { mut key, mut items, has_changed: true }) = self.open.take() else {
             return Ok(());
@@ -254,7 +254,7 @@ impl Catalog {
         }
     }
 
-    /// Removes a leaf, releases its stored chunk, and returns the leaf.
+    /// Removes and returns a leaf, and releases its stored chunk.
     fn remove_leaf(&mut self, key: Key) -> Leaf {
         let mut leaf = self.leaves.remove(&key).unwrap_or_default();
         if let Some(chunk) = leaf.stored.take() {
@@ -278,7 +278,7 @@ impl Catalog {
         (Included(key), next(&self.index, key).map_or(Unbounded, Excluded))
     }
 
-    /// Removes or splits an index page that has changed, or merges the next one into it.
+    /// Rebalances an index page that has changed: removes it, splits it, or merges the next page into it.
     fn balance_index(&mut self, key: Key) {
         let keys: Vec<Key> = self.leaves.range(self.index_range(key)).map(|(key, _)| *key).collect();
         if keys.is_empty() {

@@ -9,8 +9,8 @@ use super::{FilesRecord, Generation};
 pub enum Writes {
     /// The backend has ended, and a committed save has all of its writes.
     Saved,
-    /// The writes are on the key's home drone. They are saved once it commits a save begun after a request
-    /// under `token`, the fencing token of this backend or of a successor on the same working copy.
+    /// The writes are still on the key's home drone, and a save requested under `token` will include them.
+    /// That is the fencing token of this backend, or of a later one on the same working copy.
     AtHome { token: u64 },
     /// The backend has not opened the key's files yet, as far as the record shows.
     Unknown,
@@ -19,7 +19,8 @@ pub enum Writes {
 }
 
 impl FilesRecord {
-    /// Returns whether the started backend `token`'s writes are saved. `epoch` is 0 for an unowned store.
+    /// Returns whether the writes of the backend that started with fencing `token` are saved. `epoch` is the
+    /// store's ownership epoch, or 0 if it has no owner.
     pub fn writes_of(&self, token: u64, epoch: u64) -> Writes {
         let written = Generation { epoch, token };
         if self.generation.token < token {

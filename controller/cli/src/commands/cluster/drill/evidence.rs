@@ -130,9 +130,9 @@ impl Evidence {
         self.end_pause(at_ms);
     }
 
-    /// Ends the measurement. A pause counts even if no write follows it.
+    /// Ends the measurement. A pause in writes counts even if no write follows it.
     pub(super) fn finish(&mut self, at_ms: u64, cut_short: Option<String>) {
-        // Only an aborted drill can end in a pause: a complete one waits for writes after the last failure.
+        // Only an aborted drill can end during a write pause: a complete one waits until writes have resumed.
         self.ended_in_pause =
             cut_short.is_some() && at_ms.saturating_sub(self.last_write_ms) >= NOTABLE_PAUSE_MS;
         self.cut_short = cut_short;
@@ -185,7 +185,7 @@ impl Evidence {
         self.counts.renewals += 1;
     }
 
-    /// Sets the time until which `token` may use `key`: a new deadline, or the current time before a release.
+    /// Sets the time until which `token` may use `key`: a new deadline, or now if it is about to be released.
     pub(super) fn holds_until(&mut self, key: &str, token: u64, until_ms: u64) {
         self.keys.entry(key.to_owned()).or_default().holders.insert(token, until_ms);
     }

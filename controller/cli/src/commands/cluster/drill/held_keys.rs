@@ -19,7 +19,7 @@ const RETRY_MS_MAX: u64 = 2_000;
 /// Returns the longest write pause that a healthy holder is sure to survive.
 ///
 /// At worst the pause begins just before a renewal, which leaves `soft` minus `renew`. The end of that window
-/// is reserved for the holder's retry, which may come later than the drill's.
+/// is reserved, because the holder's first retry after the pause may come later than the drill's first write.
 fn safe_pause_ms(lease: LeaseConfig) -> u64 {
     let window_ms = lease.soft_terminate_ms.saturating_sub(lease.renew_ms);
     window_ms - (window_ms / 3).min(RETRY_MS_MAX)
@@ -39,7 +39,7 @@ struct TrackedKey {
     ttl_ms: u64,
 }
 
-/// A key that was held through a longer pause than it is sure to survive.
+/// A key that was held through a longer write pause than its holder is sure to survive.
 #[derive(Debug)]
 pub(super) struct KeyAtRisk {
     pub(super) tenure: KeyTenure,
@@ -68,7 +68,7 @@ impl HeldKeys {
         Self { formed, ..Self::default() }
     }
 
-    /// Returns the longest pause that keys with the default lease or the minimum backend ttl survive.
+    /// Returns the longest write pause that keys with the default lease or the minimum backend ttl survive.
     pub(super) fn assumed_safe_pause_ms(&self) -> u64 {
         safe_pause_ms(LeaseConfig::of_ttl(BACKEND_TTL_MS_MIN)).min(safe_pause_ms(self.formed))
     }

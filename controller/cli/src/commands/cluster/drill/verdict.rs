@@ -174,7 +174,7 @@ fn describe_risk(risk: &KeyAtRisk) -> String {
         exact_duration(risk.ttl_ms),
         risk.pause_ms,
         exact_duration(risk.safe_pause_ms),
-        // Suggest three times the pause, since a key with its own ttl survives at least a third of the ttl.
+        // Suggest a ttl of three times the pause, since a key survives a pause of a third of its ttl.
         (risk.pause_ms * 3).max(risk.ttl_ms + 1).div_ceil(1_000),
     )
 }
@@ -189,7 +189,7 @@ fn observed_losses(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) 
         _ if !evidence.is_watch_complete => {
             (Inconclusive, "the drill kept its locks, but did not watch the other keys to the end".to_owned())
         }
-        // Do not fail: handovers take only seconds, so the key's holder probably stopped before the drill.
+        // Another program's key expired. Handovers are brief, so its holder probably quit before the drill.
         Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
         None if evidence.counts.keys_of_lost_machines > 0 => {
             let keys = count(evidence.counts.keys_of_lost_machines, "key");

@@ -10,7 +10,7 @@ pub(crate) fn is_possible(plan: &TakeOverPlan) -> bool {
     plan.too_few_copies || plan.rollback_count > 0
 }
 
-/// Formats the possible losses, or returns `None` if there are none. `records` only supplies remarks.
+/// Formats the possible losses, or returns `None` if there are none. `records` adds details about the keys.
 pub(crate) fn text(plan: &TakeOverPlan, records: &[FilesInfo]) -> Option<String> {
     if !is_possible(plan) {
         return None;

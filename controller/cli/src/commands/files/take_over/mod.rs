@@ -109,7 +109,7 @@ fn possible_loss(backup: Option<&Store>) -> String {
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
-        // Look for data in the replicas, since the restored state may predate the store's first use.
+        // Look for data in the replicas: the restored state may predate the built-in store's first use.
         return client.files_status().await.is_ok_and(|it| it.controllers.iter().any(|copy| copy.bytes > 0));
     }
     let is_built_in = |store: &FilesStoreInfo| store.url == CLUSTER_STORE;
