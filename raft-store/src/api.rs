@@ -119,7 +119,6 @@ pub enum MemberRole {
     Removed,
 }
 
-/// The result of a successful membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct MemberChanged {
     pub id: u64,
@@ -194,8 +193,8 @@ pub enum ProposeError {
     /// This replica has failed or is stopping.
     #[error("this replica has stopped: {0}")]
     Stopped(String),
-    /// Certainly not done: this replica's disk is full or stuck and no other member leads, or the cluster's format
-    /// level must be raised first.
+    /// Certainly not done: this replica's disk is full or stuck and no other member leads, or the cluster's
+    /// format level must be raised first.
     #[error("nothing was done: {0}")]
     Unfit(String),
 }
@@ -297,7 +296,7 @@ impl ChecksumState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherCluster {
     pub cluster_id: String,
-    /// The peer address of a cluster restored from this one, or else the URL of the controller that called.
+    /// The other controller's peer address if its cluster was restored from this one, and otherwise its URL.
     pub address: String,
     /// True if the other cluster was restored from this one, false if this is the restored one.
     pub is_successor: bool,
@@ -326,7 +325,6 @@ pub struct MemberStatus {
     pub last_log: Option<u64>,
 }
 
-/// The reason why a replica has no usable leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoLeader {
     /// One of [`Self::CAUSES`].

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 /// Most requests that start in the time that a task needs to pass through Tokio's run queue.
 const AHEAD_MAX: usize = 32;
-/// Permits are returned in halves, so that requests keep starting while one half is pending.
+/// Permits are returned half at a time, so that requests can keep starting on the other half meanwhile.
 const HALF: usize = AHEAD_MAX / 2;
 /// The longest wait for a pass through the run queue, so that a stuck runtime still admits peers' proposals.
 const PASS_MAX: Duration = Duration::from_millis(250);

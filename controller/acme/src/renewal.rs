@@ -24,7 +24,8 @@ pub enum RenewalAdvice {
 }
 
 impl RenewalAdvice {
-    /// Picks a time in `window_ms`. `seed` is fixed per certificate, since redrawing favours early times.
+    /// Picks a renewal time in `window_ms`. `seed` is fixed per certificate, because drawing a new time at
+    /// each poll would favour early times.
     pub(crate) fn within(window_ms: Range<u64>, seed: u64, retry_after: Duration) -> Self {
         if window_ms.is_empty() {
             return Self::Invalid;

@@ -21,12 +21,13 @@ pub enum DeliveryStep {
     Response,
 }
 
-/// Consecutive failures at one delivery step: per host to route, per backend to connect, per key to respond.
+/// Consecutive failures at one delivery step. They are grouped by host for `Route`, by backend for
+/// `Connection`, and by key for `Response`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryFailure {
     /// The step that failed.
     pub step: DeliveryStep,
-    /// The last backend's id, or the last unroutable [`crate::key_url::Question`], which may hold a token.
+    /// The last backend's id, or the last failed [lookup](crate::key_url::Question). It may hold a token.
     pub target: String,
     /// The last cause, in human-readable form.
     pub cause: String,

@@ -87,7 +87,7 @@ impl Client {
         }
     }
 
-    /// Returns a clone that stays with `cluster` even if the client moves to a restore.
+    /// Returns a clone that keeps talking to `cluster`, even if this client switches to a restored cluster.
     pub(crate) fn pinned_to(&self, cluster: ClusterRef) -> Self {
         Self { destination: Destination::Pinned(cluster), ..self.clone() }
     }
@@ -136,7 +136,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // Ask again if the refusal ended one request's share of the wait. A final one comes at once.
+                // A long wait is split over several requests. A late refusal only means that this request's
+                // part of the wait ran out, so ask again. A final refusal would have come at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -186,8 +187,8 @@ impl Client {
         self.run(&self.post(["ctrl", "c", cluster, "d", drone, "drain"], request)?).await?.json()
     }
 
-    /// Declares a drone's machine dead. The keys of its backends are freed at once, so a key whose backend
-    /// still runs can get a second one. `undo` lets one of Plane's drones reuse the name.
+    /// Declares a drone's machine dead. Its backends' keys are freed at once, so a key whose backend still
+    /// runs can get a second backend. With `undo`, a Plane drone may use the drone's name again.
     pub async fn declare_lost(
         &self,
         cluster: &str,
@@ -421,7 +422,8 @@ impl Client {
         self.raise_format_level_with(level, false).await
     }
 
-    /// Like [`Self::raise_format_level`]. `force` proceeds even if the level may stop applications.
+    /// Like [`Self::raise_format_level`]. With `force` it proceeds even if the new level's access rules may
+    /// stop applications from working.
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));

@@ -102,7 +102,7 @@ impl Transport {
         match attempt.status() {
             // Another cluster responded. Send each call alone, so that each decides whether to switch to it.
             Some(MISDIRECTED_STATUS) => return,
-            // A gateway or a version 0.7 controller rejects batches. Unbatch, but keep using the URL.
+            // A gateway or a version 0.7 controller rejects batches. Keep the URL, but send calls singly.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }

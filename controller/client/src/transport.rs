@@ -121,7 +121,6 @@ pub(crate) struct Call {
     pub(crate) stream: bool,
 }
 
-/// A successful response.
 #[derive(Debug)]
 pub(crate) struct Reply {
     pub(crate) url: String,
@@ -294,8 +293,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Sends a call that may wait for a key, with retries. These last for `options.deadline_ms` from the
-    /// start of `wait`, or for up to that long from now while `wait` has time left.
+    /// Sends a call that may wait for a key. Retries last for `options.deadline_ms` from the start of `wait`.
+    /// While `wait` has time left, they can instead last for up to that long from now.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -338,7 +337,7 @@ impl Transport {
         Box::pin(self.retry(&call, plan, retries, shared.map(|shared| (shared, needed)), attempts)).await
     }
 
-    /// Sends `call` unbatched, with retries. `shared` is its failed batched attempt, with the timeout level.
+    /// Sends `call` unbatched, with retries. `shared` is its failed attempt in a batch, if it had one.
     async fn retry(
         &self,
         call: &Call,
@@ -456,7 +455,7 @@ impl Transport {
     /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // Probe for the cluster's id if it is uncertain, since a waiting request has no response to show it.
+        // If the client is unsure of its cluster's id, probe for it: a request that is waiting shows no id.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {

@@ -18,7 +18,8 @@ use tokio::time::Instant;
 
 /// Limit on commits waiting for one key, so that a lagging key cannot take all of a peer's request slots.
 const PROPOSERS_MAX: usize = 4;
-/// How long a commit retries a save before it is urgent, since no majority forms without this replica.
+/// A fetch becomes urgent once a commit has retried its save for this long, since that shows that no majority
+/// forms without this replica.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of saves that are cached as complete, and of saves that are held for readers.
 const SAVES_MAX: usize = 1_024;
@@ -26,23 +27,24 @@ const SAVES_MAX: usize = 1_024;
 const RECENT_MAX: usize = 3;
 /// How long a save can stay protected for readers through reads of objects that later saves share.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
-/// How long an object's presence on the disk is cached. Only an outside process can remove it meanwhile,
-/// which could equally happen just after the confirmation.
+/// How long an object's presence on the disk is cached. Only another process can remove it meanwhile, and a
+/// fresh check would not help, since that process could just as well remove it right after the check.
 const PRESENCE_CACHE_TTL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
     Open,
-    /// A garbage collection is waiting for the saves being fetched or written, and no other may begin.
+    /// A garbage collection is waiting for the saves being fetched or written. No further save may begin.
     Draining,
-    /// Any save before `anchor` may be deleted unless `spared`. Without an anchor, readers are ignored.
+    /// Garbage collection may delete any save older than the save `anchor`, except those in `spared`. If
+    /// `anchor` is `None`, even saves that are being read may be deleted.
     Collecting { anchor: Option<SaveId>, spared: Vec<SaveId> },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SaveRole {
-    /// The key's newest save. Only one is completed at a time, so that nothing is fetched twice.
+    /// The key's newest save. Only one such save is fetched at a time, so that no object is fetched twice.
     Head,
     Earlier,
 }
@@ -58,7 +60,7 @@ pub(crate) struct Completion {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Admission {
     AlreadyWhole,
-    /// The request to commit a save has a slot until [`KeyState::release_proposer`].
+    /// The commit request may wait for this replica. It must call [`KeyState::release_proposer`] when done.
     Admitted,
     TooMany,
 }
@@ -202,8 +204,9 @@ impl KeyState {
         Some(save) <= self.dropped_up_to
     }
 
-    /// Records a read. Reading a manifest's start protects its save, and any read prolongs the protection of
-    /// saves that may need the object. Returns true if the running garbage collection must stop for it.
+    /// Records a read. Reading the start of a manifest protects its save from garbage collection, and any
+    /// read prolongs the protection of saves that may need the object. Returns true if the garbage collection
+    /// in progress could delete the save, and so must stop.
     pub fn note_read(&mut self, object: ObjectName, offset: u64, now: Instant, hold: Duration) -> bool {
         let until = now + hold;
         self.holds.retain(|_, hold| hold.until > now);
@@ -230,7 +233,8 @@ impl KeyState {
         self.holds.iter().filter(move |(_, hold)| hold.until > now).map(|(save, _)| *save)
     }
 
-    /// Blocks new saves for a garbage collection, unless one runs. If true, call [`Self::end_collection`].
+    /// Blocks new saves so that a garbage collection can begin. Returns false if one is already under way.
+    /// After a true result, the caller must call [`Self::end_collection`].
     pub fn request_collection(&mut self) -> bool {
         let is_free = self.phase == Phase::Open;
         if is_free {
@@ -239,14 +243,15 @@ impl KeyState {
         is_free
     }
 
-    /// Begins collecting, and returns the saves before `anchor` being read. `None` means wait and retry.
+    /// Begins a garbage collection of the saves older than `anchor`, and returns those that readers still
+    /// need. Returns `None` while a save is being fetched or written; the caller then retries.
     pub fn begin_collection(&mut self, anchor: Option<SaveId>, now: Instant) -> Option<Vec<SaveId>> {
         if self.completions > 0 {
             return None;
         }
         let spared: Vec<SaveId> = self.saves_being_read(now).filter(|save| Some(*save) < anchor).collect();
         self.phase = Phase::Collecting { anchor, spared: spared.clone() };
-        // Clear the caches: a save confirmed from them would not protect its objects from deletion.
+        // Clear the caches, or a new save could be confirmed from them while its objects are being deleted.
         self.forget();
         Some(spared)
     }

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// How long replicas' confirmations of an upload can be reused for its commit, which may take as long.
+/// How long a commit can reuse the replicas' confirmations of an upload. A commit itself may take as long.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// How long to try to tell another member that a client is reading a save, if its request slots are full.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -107,7 +107,7 @@ impl Quorum {
             let error = match reply {
                 Ok((Reply::Stored(directory), _)) => {
                     let replica = ReplicaId { member, directory };
-                    // Reload the voters' directory ids: this one may be newer than the request.
+                    // The replica's directory may have been recorded since the request began, so reload.
                     if !voters.knows(replica) {
                         voters.directories = self.voters()?.directories;
                     }
@@ -154,7 +154,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Returns the confirmations for a commit. The first attempt reuses those of a recent upload.
+    /// Returns the replicas that confirm having `save`, for its commit. A recent upload's replies count once.
     pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
@@ -214,7 +214,8 @@ impl Quorum {
         Ok(())
     }
 
-    /// Like [`Self::list`], but hides old saves that a take-over rejected, so that no drone picks them.
+    /// Like [`Self::list`], but hides the saves that were rejected when this cluster took over the store from
+    /// an earlier one, so that no drone starts from them.
     pub async fn list_adopted(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let key = key_of(&folder);
         let mut listing = self.list(folder).await?;
@@ -334,7 +335,7 @@ impl Objects for Quorum {
         Ok(Self::list(self, folder.clone()).await?.into_iter().collect())
     }
 
-    /// Does nothing, because each controller collects its own replica.
+    /// Does nothing, because each controller deletes the garbage in its own replica.
     async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
         Ok(())
     }

@@ -43,7 +43,7 @@ struct Wait {
 struct SurveyState {
     /// The reports of the last poll, with the time at which it began.
     reports: Option<(Instant, Reports)>,
-    /// The time of each recent poll, with the last log index that was required then.
+    /// The time of each recent poll, with the log index up to which a replica then needed all saves.
     required: VecDeque<(Instant, u64)>,
     waits: Vec<Wait>,
 }
@@ -59,7 +59,7 @@ impl Survey {
         Self { quorum, surveyed: Mutex::default(), eager: Notify::new() }
     }
 
-    /// Returns the replicas' record, if the store is in use or a take-over or move is filling it.
+    /// Returns the record of the replicas, if the built-in store is in use or is being filled with saves.
     fn record(&self) -> Result<Option<ReplicasRecord>> {
         let raft = &self.quorum.peers.raft;
         if raft.view().has_left_built_in_store()? {
@@ -129,9 +129,9 @@ impl Survey {
         }
     }
 
-    /// As [`Self::settled_status`], with the state of each replica's scrub.
+    /// Like [`Self::settled_status`], but adds each replica's progress in verifying its objects.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
-        // Poll the scrubs before the reports, so that the reports have all findings of a finished scrub.
+        // Ask about verification first, so that the reports have all findings of one that has finished.
         let scrubs = match self.can_verify()? {
             true => self.broadcast(Request::ScrubReport, REPORT_TIMEOUT).await?,
             false => BTreeMap::new(),
@@ -143,7 +143,7 @@ impl Survey {
                     copy.verifying = *is_verifying;
                     copy.repaired_objects = *repaired_objects;
                 }
-                // A replica that missed only this request must not appear verified.
+                // A working replica that missed this request may still be verifying, so show it as such.
                 Some(_) => copy.verifying = copy.problem.is_none(),
                 None => {}
             }

@@ -93,7 +93,7 @@ impl AuthorityDir {
         read_json(&dir.join(PENDING_FILE)).ok()
     }
 
-    /// Fails if the domain was edited by hand, since the proxies' CA cannot sign for another.
+    /// Fails if the domain was edited by hand, since the proxies' CA can sign only for the original one.
     pub fn check_domains(&self) -> Result<(), String> {
         try_signing(&self.cas.proxy, &self.settings.domains())
     }
@@ -190,7 +190,7 @@ fn sign_with(
     Ok(signed + &signer.certificate)
 }
 
-/// Returns the first certificate and its key. During a CA's replacement, that may not be the first key.
+/// Returns the first certificate and its matching key, which may not come first while a CA is being replaced.
 pub(crate) fn signer(ca: &CaFiles) -> Option<CaFiles> {
     let certificate = pem::sections(&ca.certificate, pem::CERTIFICATE).into_iter().next()?;
     let key = pem::sections(&ca.key, pem::KEY).into_iter().find(|key| is_key_of(key, &certificate))?;

@@ -22,14 +22,14 @@ const AVOID_MS: u64 = 5_000;
 /// The factor by which the cooldown grows with each repeated failure.
 const AVOID_GROWTH: u64 = 4;
 const AVOID_MS_MAX: u64 = 600_000;
-/// A controller's failure is forgotten this long after its cooldown: time for a session there to renew keys.
+/// A controller's failure is forgotten this long after its cooldown. By then, a new session with it has had
+/// time to show that it can renew keys.
 const PROBATION_MS: u64 = 60_000;
 /// How long a controller counts as healthy after a response in which it names a leader.
 pub const HEALTHY_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub struct MemberList {
-    /// The URLs that the program was configured with.
     configured: Vec<String>,
     /// The `https` URLs of controllers that have refused a request without TLS.
     upgraded: Vec<String>,
@@ -90,7 +90,7 @@ impl MemberList {
         &self.cluster
     }
 
-    /// Whether the client's cluster id is unknown, or another cluster has responded since its own last did.
+    /// Whether the client's cluster id is unknown, or the latest response came from another cluster.
     pub fn is_unsure_of_cluster(&self) -> bool {
         self.cluster.id().is_none() || self.absence.has_found_other()
     }

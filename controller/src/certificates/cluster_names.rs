@@ -1,4 +1,4 @@
-//! The leader's loop that reconciles the names to order certificates for with the cluster's domains.
+//! The leader's loop that updates, from the cluster's domains, the names for which certificates are ordered.
 
 use crate::app::App;
 use crate::error::Failure;

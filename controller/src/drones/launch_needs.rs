@@ -6,7 +6,7 @@ use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::offer::BackendKind;
 use holdfast_state::backends::{DroneRecord, Launch};
 
-/// The drone features that an executable needs. `apply` does not check them. The default suits any drone.
+/// The drone features that an executable needs. The state machine ignores them. The default needs none.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LaunchNeeds {
     kind: Option<BackendKind>,
@@ -37,7 +37,8 @@ impl LaunchNeeds {
     }
 }
 
-/// Returns true if `drone` has a `--mount-base`, or cannot tell: it is Plane's, or has no label to spare.
+/// Returns true if `drone` may have a `--mount-base`. A label normally says so, but Plane's drones send none,
+/// and a drone with the maximum number of labels has no room for it.
 pub fn may_mount(drone: &DroneRecord) -> bool {
     let labels = &drone.offer.labels;
     labels.contains_key(MOUNT_BASE_LABEL) || labels.len() >= LABELS_MAX || drone.is_plane()

@@ -69,7 +69,6 @@ impl ConnectedProxies {
         self.0.list.lock().sessions.values().map(|(_, sighting)| sighting.clone()).collect()
     }
 
-    /// Returns each proxy that reports delivery failures, with those failures.
     pub fn undelivered(&self) -> Vec<(ConnectedProxy, Vec<DeliveryFailure>)> {
         let list = self.0.list.lock();
         let reports = list.undelivered.iter().filter(|(_, failures)| !failures.is_empty());

@@ -28,7 +28,6 @@ const CATCH_UP_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
-    /// The caller is not authenticated.
     Unauthorized(&'static str),
     /// A refusal that is in the audit log, with its request id.
     Recorded(Failure, String),
@@ -81,7 +80,7 @@ impl KnownTokens {
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
         let digest = access_secrets::digest(bearer(headers)?);
         match users {
-            // Accept stale tokens here, so that members and the leader can be looked up in an outage.
+            // Skip catching up with the leader, so that the members can be looked up during an outage.
             Users::All => {}
             _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
             _ => self.catch_up(TOKEN_STALENESS_MAX).await?,
@@ -145,7 +144,7 @@ impl KnownTokens {
             _ if is_current() => Ok(()),
             Some((began, result)) if *began >= asked => result.clone(),
             before => {
-                // Use the short deadline only without a known leader, since a distant leader needs longer.
+                // Retry with the short deadline only if no leader is known. A distant leader needs longer.
                 let has_failed =
                     matches!(before, Some((_, Err(_)))) && self.store.leader().borrow().is_none();
                 let deadline = if has_failed { CATCH_UP_AGAIN_DEADLINE } else { CATCH_UP_DEADLINE };

@@ -321,7 +321,6 @@ impl Operation {
         self
     }
 
-    /// Builds a route that serves `users` with `handler`.
     pub fn serve<S, T>(self, users: Users, handler: impl Handler<T, S>) -> Route<S>
     where
         S: Clone + Send + Sync + 'static,
@@ -343,7 +342,7 @@ impl Operation {
         S: Clone + Send + Sync + 'static,
         T: 'static,
     {
-        // Check the query here, since the guard only does so for routes that need a role.
+        // Check the query parameters here, since the access layer does so only for routes that need a role.
         let parameters = self.parameters();
         let check = move |request: Request| {
             let checked: Result<Request, Failure> = parameters.check(request.uri()).map(|()| request);

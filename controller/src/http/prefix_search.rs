@@ -17,7 +17,6 @@ const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
 
 /// A position in a listing, as a key's namespace and name.
 pub type Position = (String, String);
-/// A page of rows, and the position of the next page.
 pub type Page<T> = (Vec<T>, Option<Position>);
 
 /// Returns the furthest position that a scan at `name` can skip to without missing a match of `prefix`.

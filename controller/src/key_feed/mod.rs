@@ -33,10 +33,10 @@ use tokio::time::sleep;
 const RING_MAX: u32 = 32_768;
 /// Rows read before yielding to other tasks.
 const ROWS_PER_TURN: usize = 128;
-/// Estimated CPU cost of waking one watch. After a pass, the feed sleeps for the cost that batching saved, so
-/// single changes are never delayed and floods are sent in growing batches.
+/// Estimated CPU cost of waking one watch. After each batch, the feed sleeps this long for every wakeup that
+/// batching saved. So single changes are never delayed, and floods are sent in growing batches.
 const WAKEUP_COST: Duration = Duration::from_micros(10);
-/// Shorter pauses are skipped, since this is the timer's resolution.
+/// The feed skips pauses shorter than this, which is the timer's resolution.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(10);
 
@@ -87,8 +87,8 @@ impl KeyFeed {
         }
     }
 
-    /// Pushes new events and then renewals, so that no renewal precedes its key's acquisition. Returns the
-    /// number of wakeups saved by batching.
+    /// Pushes new events and then renewals, so that no renewal precedes its key's acquisition. Returns how
+    /// many wakeups of watches were saved by pushing several events at once.
     async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<usize, StateError> {
         Ok(self.push_events().await? + self.push_renewals(renewed).await?)
     }
@@ -109,8 +109,8 @@ impl KeyFeed {
                     saved +=
                         self.events.push(records.into_iter().map(key_event).collect(), capacity as usize);
                 }
-                // The feed is too far behind, as after a snapshot. Refill only half of the ring buffer: that
-                // serves watches resuming after a failover, and is not about to be overwritten.
+                // The feed is too far behind, as after a snapshot. Refill only half of the ring buffer, which
+                // is enough for watches that resume after a failover, and is not about to be overwritten.
                 None => {
                     let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
                     self.events.skip_to(recent.max(next + 1));

@@ -94,7 +94,7 @@ impl<C> Turns<C> {
 }
 
 impl<C> Ticket<C> {
-    /// Stores this waiter's request for the lock, which [`Turns::next_claim`] takes on a release.
+    /// Stores this waiter's lock request, for [`Turns::next_claim`] to take when the lock is released.
     pub fn offer(&self, claim: C) {
         let mut queues = self.turns.0.lock();
         if let Some(waiter) = queues.by_key.get_mut(&self.key).and_then(|queue| queue.get_mut(&self.rank)) {

@@ -1,7 +1,7 @@
 //! Detects that a backend reuses the address of another drone's older backend, whose key has not expired.
 //!
-//! Drones avoid such ports if they [ask for them](crate::drones::routed_ports) on start. This check covers
-//! the rest, such as a neighbour that dies later. Each session tracks the backends that it has seen.
+//! A drone avoids such ports if it [asks for them](crate::drones::routed_ports) on start. This check covers
+//! other cases, such as a drone at the same IP that dies later. Each session tracks the backends it has seen.
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::BackendRecord;
@@ -23,7 +23,7 @@ pub struct Occupant {
 pub struct Addresses(HashMap<SocketAddr, Occupant>);
 
 impl Addresses {
-    /// Records a backend's address. If another drone's backend has the same, returns the older of the two.
+    /// Records a backend's address. If another drone's backend has it too, returns the older backend.
     pub fn record(&mut self, id: &str, backend: &BackendRecord) -> Option<Occupant> {
         let address = backend.last_address()?;
         if backend.state().status() == BackendStatus::Terminated {

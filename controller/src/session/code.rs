@@ -10,7 +10,6 @@ use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_types::PendingRequests;
 use tokio::sync::oneshot;
 
-/// Maximum pending code jobs per session.
 const JOBS_MAX: usize = 1024;
 
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Capacity of a session's queue of activity messages.
 const QUEUED_MAX: usize = 4;
-/// Timeout of a notice's proposal, which takes two round trips at a follower.
+/// Timeout for proposing a drone's notice to the Raft log, which takes two round trips from a follower.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(ACTIVITIES_MAX <= ACTIVITIES_PER_ENTRY_MAX);
 
@@ -75,7 +75,7 @@ impl Notices {
         !self.is_in_flight && (self.is_stopping || !self.activities.is_empty())
     }
 
-    /// Takes the next notice, unless one is in flight. A stale `view` only causes a needless log entry.
+    /// Takes the drone's next notice, unless one is in flight. A stale `view` only wastes a log entry.
     fn take<R: ReadState>(
         &mut self,
         drone_id: i32,

@@ -11,9 +11,10 @@ use tokio::sync::mpsc;
 
 /// Total queued bytes at which the session applies backpressure.
 const ALL_LANES_BYTES_MAX: usize = 6 * BUSY_BYTES;
-/// Ticks without read progress, while messages are queued, after which the drone counts as gone.
+/// The drone counts as gone after this many one-second ticks in which it reads none of the queued messages.
 const STALLED_TICKS_MAX: u64 = 5;
-/// A stalled drone gets one more tick per this many bytes in flight, since it cannot pong in mid-message.
+/// A stalled drone gets one more tick per this many bytes in flight, because it cannot answer a ping until it
+/// has read the whole message.
 const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
 
 #[derive(Debug)]
@@ -35,7 +36,7 @@ impl DroneOutbox {
         Self { socket: Outbox::new(out), queue, has_parts, confirmed_bytes: 0, stalled_ticks: 0 }
     }
 
-    /// Releases held-back spawns. Called once the session has renewed the keys that were due at its start.
+    /// Stops holding back large spawn messages. Call this once the session's first renewals are done.
     pub fn release_large(&mut self) {
         self.queue.hold_large(false);
     }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// Maximum pending queries per session. A command has two at a time.
+/// Maximum pending queries per session. Each command can have two at a time, for its input and its output.
 const QUERIES_MAX: usize = 4_096;
 const BACKEND_QUERIES_MAX: usize = 256;
 

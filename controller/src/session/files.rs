@@ -13,7 +13,7 @@ use holdfast_types::PendingRequests;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Maximum pending jobs per session. Each proxy can have one for each of the drone's backends.
+/// Maximum jobs per session that await the drone's reply. Each proxy can request one save per backend.
 pub(super) const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
@@ -47,7 +47,7 @@ impl Files {
     ) -> Option<impl Future<Output = Replied> + Send + use<>> {
         let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
         self.in_flight += 1;
-        // Search the jobs only if the query needs one, since there may be thousands.
+        // Search the pending jobs only for queries that require one, since there may be thousands.
         let needs_job = matches!(
             body,
             FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }

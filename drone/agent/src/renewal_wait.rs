@@ -21,12 +21,12 @@ pub struct RenewalWait {
 }
 
 impl RenewalWait {
-    /// Returns the base timeout: a quarter of `room_ms`, which leaves time to find another controller.
+    /// Returns the base timeout: a quarter of the renewal window `room_ms`, leaving time for a failover.
     pub fn first_timeout_ms(room_ms: Option<u64>) -> u64 {
         (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
     }
 
-    /// Returns the current timeout, which leaves a quarter of `room_ms` for changing controllers.
+    /// Returns the current timeout. It leaves a quarter of the renewal window `room_ms` for a failover.
     pub fn timeout_ms(&self, room_ms: Option<u64>) -> u64 {
         let longest_ms = (room_ms.unwrap_or(u64::MAX) / 4 * 3).min(TIMEOUT_MS_MAX);
         self.previous_ms.saturating_mul(2).min(longest_ms).max(Self::first_timeout_ms(room_ms))
@@ -46,7 +46,8 @@ impl RenewalWait {
         self.since.get_or_insert(now);
     }
 
-    /// Records a response. It may answer an older request, so `previous_ms` decays only as time passes.
+    /// Records a response. It may answer an older request and so understate the wait, which is why
+    /// `previous_ms` shrinks only by the time since the previous response.
     pub fn answered(&mut self, now: i64) {
         if let Some(since) = self.since.take() {
             let passed_ms = self.answered_at.replace(now).map_or(u64::MAX, |at| now.abs_diff(at));

@@ -11,7 +11,7 @@ thread_local! {
     static TOUCHED: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Returns how many entries this thread has touched.
+/// Returns how many map entries this thread has accessed, which tests use as a measure of cost.
 #[cfg(test)]
 pub(crate) fn touched() -> u64 {
     TOUCHED.get()
@@ -171,7 +171,6 @@ impl<K: Ord + Clone> Schedule<K> {
         self.moments.is_empty()
     }
 
-    /// Removes and returns all keys, in key order.
     pub fn take_all(&mut self) -> impl Iterator<Item = K> + use<K> {
         self.by_time.clear();
         std::mem::take(&mut self.moments).into_keys().inspect(|_| touch())

@@ -82,7 +82,8 @@ fn withhold(withheld: u64) -> io::Result<()> {
     for number in (0..u64::BITS).filter(|number| withheld & (1 << number) != 0) {
         // SAFETY: all arguments are integers.
         if unsafe { libc::prctl(libc::PR_CAPBSET_DROP, libc::c_ulong::from(number), none, none, none) } != 0 {
-            // The drop needs `CAP_SETPCAP`. Without it, keep programs from regaining the capabilities.
+            // Dropping from the bounding set needs `CAP_SETPCAP`. Without that, use `no_new_privs` to keep
+            // executed programs from regaining the capabilities.
             set_no_new_privs()?;
         }
     }

@@ -1,5 +1,5 @@
 //! Non-blocking requests to the container engine over its Unix socket, one per connection; the caller polls a
-//! descriptor. A guard has no room for a full client, and must not hang with the engine.
+//! descriptor. A guard must stay too small for a full client, and must not hang if the engine does.
 
 use crate::clock::boot_ms;
 use serde::Deserialize;
@@ -82,7 +82,6 @@ impl Call {
         Ok(Self { socket, unsent: request.into_bytes(), received: Vec::new() })
     }
 
-    /// Returns the descriptor and the events to poll for.
     pub fn interest(&self) -> (RawFd, libc::c_short) {
         let events = if self.unsent.is_empty() { libc::POLLIN } else { libc::POLLIN | libc::POLLOUT };
         (self.socket.as_raw_fd(), events)

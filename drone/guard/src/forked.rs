@@ -19,7 +19,8 @@ pub fn detach() {
     }
 }
 
-/// Tries `step` in a child, as it is irreversible or seccomp may kill it. The caller must have one thread.
+/// Tries `step` in a child process, since the step is irreversible or seccomp may kill the process that runs
+/// it. The caller must have only one thread.
 pub fn rehearse(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     // SAFETY: this process has one thread, so the child is not limited to async-signal-safe calls.
     let ForkResult::Parent { child } = unsafe { fork() }? else {

@@ -127,7 +127,7 @@ pub const GUARD_ARGUMENT: &str = "guard";
 /// The size limit of a protocol line, which must fit an escaped command and environment.
 pub const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Where the guarded command's standard streams lead. Each program that embeds the guard fixes this.
+/// Where the guarded command's standard streams lead. The program that embeds the guard chooses this.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
     /// Input is empty, and output goes to [`Arm::log`].
@@ -141,8 +141,8 @@ pub enum Streams {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Containment {
-    /// Uses a PID namespace if the guard is root. Otherwise the guard finds and kills its descendants, and
-    /// the drone kills any that a dead guard leaves.
+    /// Uses a PID namespace if the guard is root. Otherwise the guard finds and kills its descendants, and if
+    /// the guard dies, the drone kills what is left.
     #[default]
     OfDrone,
     /// Uses a PID namespace. Without one, the command is not started.
@@ -252,7 +252,7 @@ pub const PROTOCOL_VERSION: u32 = 2;
 pub struct Hello {
     pub version: u32,
     pub backend: String,
-    /// The last update that the guard has received.
+    /// The last deadlines and termination request that the guard has received.
     pub update: Update,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerTarget>,

@@ -31,7 +31,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the guard's main loop checks a full output buffer for room.
 pub(super) const BACKED_UP_POLL_MS: i32 = 2;
 const CHUNK_BYTES: usize = 16 * 1024;
-/// The most bytes to read from the pipe before the deadline is checked again.
+/// The most bytes to read from the output pipe before the guard checks the backend's deadline again.
 const READ_BYTES_MAX: usize = 256 * 1024;
 /// How long an exiting guard waits for the last output to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
@@ -95,8 +95,8 @@ impl Output {
         Ok((Self { pipe, ended: false, shared: Arc::default() }, writer))
     }
 
-    /// Starts the thread that writes to `log`. Call this after all forks, and after leaving the PID namespace
-    /// for children, which prevents new threads.
+    /// Starts the thread that writes to `log`. Call this after all forks, and after the guard has stopped
+    /// putting its children in a new PID namespace, since no thread can be created until then.
     pub(super) fn write_to(&self, log: &Path) {
         let shared = Arc::clone(&self.shared);
         let log = Log::new(log.to_owned());
@@ -107,7 +107,7 @@ impl Output {
         }
     }
 
-    /// Logs why the backend was not started, discarding a warning that would only repeat it.
+    /// Logs why the backend was not started. Discards any warning in the pipe, which would only say the same.
     pub(super) fn note_failed_start(&mut self, problem: &str) {
         let _ = self.pipe.read(&mut [0; CHUNK_BYTES]);
         self.shared.lock().push(format!("holdfast: not started: {problem}\n").as_bytes());

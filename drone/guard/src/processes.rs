@@ -210,7 +210,7 @@ pub fn variable(pid: i32, name: &str) -> io::Result<Option<Vec<u8>>> {
 
 /// Fails if a live process that the drone may have started is exiting or in the middle of an exec.
 fn check_environ_readable(pid: i32) -> io::Result<()> {
-    // The last field that an exec sets, after the environment. It is 0 until then, and again during exit.
+    // The `startcode` field of `stat` is 0 until an exec has set up the environment, and during exit.
     const START_CODE: usize = 26;
     if read(pid, "stat")?.is_some_and(|stat| stat_field(&stat, START_CODE) == Some("0"))
         && one(pid)?.is_some_and(|process| !process.zombie && !process.kernel)
@@ -245,7 +245,6 @@ pub fn is_foreign(pid: i32) -> io::Result<bool> {
     Ok(ids.split_ascii_whitespace().all(|id| id != own_id) || beyond != 0)
 }
 
-/// Returns true if this process has `CAP_KILL`.
 pub fn may_signal_all() -> io::Result<bool> {
     const CAP_KILL: u64 = 1 << 5;
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & CAP_KILL != 0)
@@ -291,7 +290,6 @@ fn capabilities(status: &[u8], set: &str) -> io::Result<u64> {
     u64::from_str_radix(status_line(status, set)?.trim(), 16).map_err(io::Error::other)
 }
 
-/// Returns the value of the field `name` in `/proc/PID/status`.
 fn status_line(status: &[u8], name: &str) -> io::Result<String> {
     let status = String::from_utf8_lossy(status);
     let line = status.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);
@@ -342,7 +340,7 @@ pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
 }
 
 /// Calls `ask` once for each process that `look` finds, rescanning until no new one appears. Skips processes
-/// that were started after the first scan, such as for a clean-up.
+/// started after the first scan, since the others may have started those to clean up.
 pub fn visit_each(
     look: impl Fn() -> io::Result<Vec<Process>>,
     mut ask: impl FnMut(&Process) -> io::Result<()>,

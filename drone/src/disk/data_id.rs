@@ -128,7 +128,7 @@ pub fn kept(dir: &Path, machine: &Machine) -> io::Result<Option<String>> {
     Ok(directory.is_ok_and(|directory| is_valid(&stored, machine, directory)).then_some(stored.data_id))
 }
 
-/// Reads the file, or returns `None` if it is missing or damaged. On an IO error it may still be valid.
+/// Returns `None` if the file is missing or damaged. An IO error is passed on, as the id may still be valid.
 fn read(path: &Path) -> io::Result<Option<Stored>> {
     let stored = match small_files::read(path, FILE_BYTES_MAX)? {
         Content::None => return Ok(None),

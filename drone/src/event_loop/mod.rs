@@ -1,6 +1,5 @@
 //! The event loop around the [`Agent`]. It delivers inputs, arms the timer and carries out effects, but makes
-//! no decisions. Each effect that can block (on a disk, a guard, the container engine or an unkillable
-//! process) runs in its own task.
+//! no decisions. Each effect that can block runs in its own task.
 
 mod backend_store;
 mod backends;
@@ -39,7 +38,6 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
-/// Capacity of the event queue. Senders wait while it is full.
 pub const EVENTS_MAX: usize = 1_024;
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for final saves. Ending the backends takes up to 36 s first, and systemd allows 90 s for both.
@@ -112,7 +110,7 @@ pub struct EventLoop {
     /// Inherited backends not yet handed to the runtime. They may be running even without a guard.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
-    /// Set by a reload or a second signal, after which the drone does not wait for saves.
+    /// Whether to exit without waiting for final saves. Set by a reload or by a second stop signal.
     is_hurried: bool,
 }
 

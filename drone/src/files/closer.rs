@@ -15,9 +15,9 @@ use tracing::{debug, info, warn};
 
 /// Backoff for failed uploads. They are retried forever, since the working copy may be the only copy.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// How often the files record is polled, so that this drone quickly notices another that waits for the key.
+/// How often the key's files record is polled, to notice quickly that another drone is waiting for the key.
 const POLL: Duration = Duration::from_secs(1);
-/// Time between checks of the store while a start waits.
+/// Time between checks of the file store while a key's start waits for its final save.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the task that makes the key's final save, unless it is running. Returns false if a backend runs.

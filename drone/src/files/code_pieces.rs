@@ -5,7 +5,7 @@ use holdfast_api::code::{CODE_OBJECT_BYTES_MAX, ObjectPiece};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Limit on partial objects, of up to [`CODE_OBJECT_BYTES_MAX`] each. Beyond it, the stalest is evicted.
+/// Limit on partly received objects, of up to [`CODE_OBJECT_BYTES_MAX`] each. The stalest is evicted first.
 const OBJECTS_MAX: usize = 24;
 /// An object counts as abandoned if no piece of it has arrived for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(120);

@@ -44,7 +44,7 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
-    /// The current session, if small saves can be sent inside its commit messages.
+    /// The current session with a controller, if it accepts small saves inside commit messages.
     pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
@@ -53,7 +53,7 @@ pub struct FilesKeeper {
     pub(super) loaded: CancellationToken,
     /// The keys whose working copies earlier drones left open, by backend id.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
-    /// The number of tasks that supervise or kill each backend not counted in [`WorkingCopy::backends`].
+    /// For each backend that no [`WorkingCopy::backends`] counts, how many tasks supervise or kill it.
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,

@@ -29,7 +29,7 @@ pub(super) async fn rescue(keeper: &Arc<FilesKeeper>) -> Result<()> {
     ended.map_err(|error| Failure::Other(error.to_string()))?
 }
 
-/// Uploads every closed copy whose save is lost. One key's failure does not stop the others.
+/// Uploads every closed working copy whose save the store has lost. One key's failure stops no others.
 async fn rescue_all(keeper: Arc<FilesKeeper>) -> Result<()> {
     keeper.loaded.cancelled().await;
     let mut uploads = Vec::new();
@@ -62,7 +62,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     let id = slot.working_copy.lock().next_save_id(base.generation, Some(base), 0);
     let new = NewSave {
         id,
-        // The kind is not `End`, which would claim that no other drone has later writes of this generation.
+        // Avoid `SaveKind::End`, which would claim that the backend wrote nothing after this save.
         kind: SaveKind::Import,
         parent,
         donor: None,

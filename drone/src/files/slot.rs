@@ -42,7 +42,7 @@ pub(super) struct CapturedSave {
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
-    /// The backend started from a complete save, and a later, possibly partial state has been captured.
+    /// Whether the backend started from a complete save, and a later, possibly partial state was captured.
     pub(super) has_left_complete_save: bool,
 }
 
@@ -78,7 +78,8 @@ pub(super) struct KeySlot {
     pub(super) last_usage: Mutex<LastUsage>,
     /// The save that was downloaded, if no backend has had the working copy since.
     pub(super) downloaded: Mutex<Option<Save>>,
-    /// Write-locked while the backend is paused, since the pause would miss a command started meanwhile.
+    /// Write-locked while the backend is paused for a save. Exec commands take a read lock to start, since
+    /// the pause would miss a command started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
     permit: Arc<tokio::sync::Mutex<()>>,
@@ -191,7 +192,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Returns true if the copy's metadata on disk is older than in memory, as after a restore. Blocks.
+    /// Returns true if the working copy's metadata is older on disk than in memory (a restore). Blocks.
     pub(super) fn has_earlier_note(&self) -> bool {
         let notes = read_note(&self.dir).ok().flatten().zip(self.note());
         notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)

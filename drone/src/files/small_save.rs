@@ -14,10 +14,10 @@ use holdfast_files::ObjectName;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A session counts as distant if its fastest reply took at least this long.
+/// A controller counts as distant if its fastest reply in this session took at least this long.
 const FAR_REPLY: Duration = Duration::from_millis(10);
-/// Size limit of a small save in a distant session. An idle connection sends only 4 KiB per round trip, so a
-/// separate upload is faster for larger saves.
+/// Size limit of a small save if the controller is distant. A connection that has been idle sends only 4 KiB
+/// per round trip, so a separate upload is faster for larger saves.
 const FAR_BYTES_MAX: usize = 6 << 10;
 
 /// Returns the size up to which a manifest is sent together with its commit.

@@ -26,7 +26,7 @@ use tracing::debug;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time budget for reading TCP tables in one poll. Beyond it, recently used backends are assumed to be busy.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
-/// A connection that was closed this recently may have fallen between two polls of a draining backend.
+/// A draining backend is not yet quiet if a connection closed this recently, since polls can miss short ones.
 const BETWEEN_POLLS_MS: u64 = 100;
 /// Maximum number of rows read from one table. A scan of a larger table fails.
 const ROWS_MAX: usize = 4_000_000;
@@ -57,7 +57,7 @@ fn row(line: &str) -> Option<(u16, Socket)> {
         ESTABLISHED if hex(unread)? < UNREAD_BYTES_STALLED => Socket::Open(id(None)),
         ESTABLISHED | CLOSE_WAIT => Socket::Stalled(id(Some(unread))),
         TIME_WAIT => {
-            // Skip an expired timer: it may fire seconds late, so the row's age is unknown.
+            // Skip a row whose `TIME_WAIT` timer is at 0. It may linger for seconds, so its age is unknown.
             let left = hex(fields.next()?.split_once(':')?.1).filter(|left| *left > 0)?;
             Socket::Closed { ago_ms: TIME_WAIT_MS.saturating_sub(left.saturating_mul(TICK_MS)) }
         }
@@ -132,7 +132,8 @@ fn add(
             && let Some(sockets) = sockets.get_mut(&port)
         {
             sockets.push(match socket {
-                // Add the acked bytes to the id, since a small write is acked too fast to show as queued.
+                // Mix the acknowledged byte count into the socket's id, so that a write shows as a change. A
+                // small write is acknowledged too quickly to appear in the send queue.
                 Socket::Stalled(id) => Socket::Stalled(id.wrapping_add(bytes_acked(&line).unwrap_or(0))),
                 other => other,
             });

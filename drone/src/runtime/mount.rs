@@ -47,7 +47,6 @@ static THREADS: Semaphore = Semaphore::const_new(16);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MountField {
     None,
-    /// The key's own directory.
     OfKey,
     /// A path relative to the base, or to the namespace's directory.
     Path(String),
@@ -91,11 +90,11 @@ pub(super) async fn directory(
     made.map_err(|e| FieldError::new(FIELD, format!("{}: {e}", base.display())))?.map(Some)
 }
 
-/// Resolves the base's symlinks, and revokes the permissions of the user `kept_out` on it. Fails if the base
-/// contains `drones_own`, the data directory.
+/// Resolves the symlinks in `--mount-base`, and revokes the permissions of the user `kept_out` on it. Fails
+/// if it contains `drones_own`, the data directory.
 ///
-/// Permissions are needed because the mount that hides the base from a running process no longer covers it
-/// once the base is replaced or mounted again.
+/// A mount hides the base from running backends, but stops covering it once the base is replaced or mounted
+/// again. The revoked permissions still keep them out then.
 pub(super) async fn resolve_base(
     base: &Path,
     drones_own: &Path,
@@ -201,7 +200,7 @@ fn encode(text: &str) -> String {
         name.replace_range(..1, "%2E");
     }
     if name.is_empty() {
-        // No other text encodes to a lone "%".
+        // Encode the empty name as a lone "%", which no other text encodes to.
         return "%".to_owned();
     }
     if name.len() > NAME_BYTES_MAX {

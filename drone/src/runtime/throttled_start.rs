@@ -7,7 +7,7 @@ use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// Like [`Runtime::run`], but first waits for a start permit. No start holds its permit for long.
+/// Like [`Runtime::run`], but first waits its turn among concurrent starts. No start keeps its turn long.
 pub(crate) async fn run_throttled(
     runtime: Arc<dyn Runtime>,
     clock: DroneClock,

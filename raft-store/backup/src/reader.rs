@@ -68,7 +68,6 @@ fn table(number: u8) -> Option<Table> {
 }
 
 impl<R: Read> Frames<R> {
-    /// Returns the payload of the next frame.
     fn next(&mut self, what: &'static str) -> Result<Vec<u8>, BackupError> {
         let begins = self.at;
         let mut head = [0; FRAME_HEADER_BYTES];

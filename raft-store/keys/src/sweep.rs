@@ -17,7 +17,7 @@ use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::planted::{Bug, planted};
 
-/// Frees the expired keys of lease pages, renewal rounds and `seen`, the proposer's read of the expiry index.
+/// Frees the expired keys in lease pages, in renewal rounds, and in the proposer's list `seen`.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
     for key in seen.iter().take(SWEEP_KEYS_MAX) {
         sweep_key(cx, key)?;
@@ -66,7 +66,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // Charge a client at most one page per lock, since there may be many clients with few locks.
+                // Count at most one rewritten page per lock, since there may be many clients with few locks.
                 Renewer::Client { .. } => pages.min(members),
             };
         }

@@ -20,7 +20,6 @@ pub struct AppliedMembers {
 }
 
 impl AppliedMembers {
-    /// Returns whether member `id` was removed.
     pub fn is_gone(&self, id: u64) -> bool {
         self.used.contains(id) && !self.members.contains_key(&id)
     }

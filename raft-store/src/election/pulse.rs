@@ -39,7 +39,7 @@ pub struct Pulse {
     /// The round trip within which the sender reaches a quorum, if it does. Set to the response timeout if
     /// that quorum needs links that pass only small messages.
     pub quorum: Option<Duration>,
-    /// How many voters the sender could serve as leader: those near it that are also near a quorum.
+    /// How many voters the sender could serve as leader: those with a fast link to it and to a quorum.
     pub reach: usize,
 }
 

@@ -26,7 +26,6 @@ pub struct Election {
     own: Mutex<Pulse>,
     pub(super) news: Notify,
     pub(super) outlook: watch::Sender<Outlook>,
-    /// The number of hand-overs in progress.
     hand_overs: AtomicUsize,
 }
 
@@ -97,7 +96,7 @@ impl Election {
             .map(|(_, pulse)| pulse.clone())
     }
 
-    /// Returns the maximum age of a healthy member's last acknowledgement, with one heartbeat in flight.
+    /// Returns how old a healthy member's last acknowledgement can be, allowing for a heartbeat in flight.
     pub fn recent(&self, member: u64) -> Duration {
         self.timing.0 + self.round_trip(member) * 2
     }

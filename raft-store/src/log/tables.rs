@@ -14,7 +14,7 @@ use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direc
 use std::io;
 use std::path::Path;
 
-/// The size of the log's memtable. It is small, because all replicas flush theirs at the same entry.
+/// The size of the log's memtable. It is small, because a flush slows all replicas at the same entry.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Most memtables of the log. All but one absorb bursts while they wait to be flushed.
 const WRITE_BUFFERS_MAX: i32 = 16;
@@ -46,7 +46,8 @@ pub fn open_db(dir: &Path) -> io::Result<Database> {
         let mut options = column_family_options(BlockBasedOptions::default());
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
-        // Compact level 0 at once, since a purge cannot delete its files. Few overlap, so this is cheap.
+        // Move files out of RocksDB's level 0 at once, since a log purge cannot delete them there. Few of
+        // them overlap, so this is cheap.
         options.set_level_zero_file_num_compaction_trigger(1);
         ColumnFamilyDescriptor::new(name, options)
     });

@@ -15,7 +15,7 @@
 //! leader promotes each learner that has caught up, provided that enough voters respond without it, and
 //! completes a joint membership that its predecessor left (`duties::DutyStep`).
 //!
-//! *Saved files.* Promoting or removing a voter also waits for their replication (`changes::objection`).
+//! *Saved files.* Promoting or removing a voter also waits until saves are replicated (`changes::objection`).
 //!
 //! *Used ids.* Applying a membership entry records its ids ([`holdfast_tables::MemberIdsRecord`]). A recorded
 //! id that is not in the membership was removed. openraft appends a change only if the membership is still

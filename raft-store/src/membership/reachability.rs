@@ -29,7 +29,6 @@ const OWN_CHECK_EVERY: Duration = Duration::from_secs(1);
 const LEADERLESS_TIMEOUTS: u64 = 2;
 /// The phrase by which callers recognize that a member's problem concerns its own address.
 pub const OWN_ADDRESS_PROBLEM: &str = "cannot reach itself at its recorded peer address";
-/// The interval between test connections to the peers.
 const PEER_CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A network failure is reported after this many consecutive test connections get no response.
 const FAILED_ROUNDS: usize = 3;
@@ -80,7 +79,7 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
 }
 
 /// Asks `members` to try the address in `change`. Silence is not an objection, so that a cluster with a dead
-/// member can be repaired. Returns a result if one of them has become the leader and made the change.
+/// member can be repaired. Returns a result if a member has meanwhile become the leader and made the change.
 pub async fn ask_followers(
     replica: &Replica,
     members: Vec<u64>,

@@ -16,7 +16,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// A snapshot's files are synced after every this many bytes.
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 const SNAPSHOT_FILES_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 255;

@@ -12,7 +12,7 @@ use crate::raft::types::{LogId, TypeConfig};
 use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 
-/// How often a gate that holds entries checks whether its learner has become a voter.
+/// How often to check whether a learner has become a voter, while entries are being withheld from it.
 pub const PROMOTION_POLL: Duration = Duration::from_millis(5);
 
 type Request = AppendEntriesRequest<TypeConfig>;

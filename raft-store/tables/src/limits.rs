@@ -20,7 +20,7 @@ pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
 /// How many outages are recorded. A restored copy replaces the cluster only if it was made during one.
 pub const OUTAGES_KEPT: usize = 16;
-/// How many restored copies a cluster remembers having decided about. This is more than it has members.
+/// How many of its restored copies a cluster remembers its verdict on. This exceeds the number of members.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

@@ -3,8 +3,8 @@
 //! A cluster that serves has all of these features. The state machine compares the level in force with these constants only to
 //! apply the entries of an old log as they were first applied. The comparisons never change, and recorded logs pin their results.
 
-/// From this level on, a lock stores the id of the request that acquired it, and a full table of idempotency
-/// records refuses nothing.
+/// From this level on, a lock stores the id of the request that acquired it, and no request is refused
+/// because the table of idempotency records is full.
 pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
 /// From this level on, a key may have its own ttl, up to the cluster's ceiling.
 pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
@@ -87,7 +87,7 @@ pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// From this level on, host names' DNS is monitored, and failed certificate orders are retried within limits.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 
-/// Returns the format level needed to restore a backup of `level` that allows ttls above its default.
+/// Returns the format level at which to restore a backup of `level`, if its keys may have ttls of their own.
 pub fn with_ceiling(level: u32) -> u32 {
     level.max(FORMAT_LEVEL_OWN_LEASES)
 }

@@ -35,8 +35,8 @@ pub struct RestoreOrigin {
 }
 
 impl RestoreOrigin {
-    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. Only this clock's
-    /// rate matters, so an offset from the old cluster's clock does no harm.
+    /// Raises `ran_ms` to the wall clock time since the restore, which includes downtime. Both readings come
+    /// from the restored cluster, so it does no harm if the old cluster's clock is set differently.
     pub fn aged_by(self, wall_ms: u64) -> Self {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
@@ -54,7 +54,7 @@ impl RestoreOrigin {
 pub struct TermStart {
     /// The cluster time at which the term began.
     pub at_ms: u64,
-    /// The new leader's wall clock at that moment.
+    /// The new leader's wall clock when the term began.
     pub wall_ms: u64,
     /// The previous leader's wall clock at `at_ms`. Cluster time stands still without a leader.
     pub previous_wall_ms: u64,
@@ -76,9 +76,9 @@ impl TermStart {
 /// timeout, unless its process is paused.
 #[derive(Debug, Clone, Copy)]
 pub struct QuorumGap {
-    /// The cluster time of the later check.
+    /// The cluster time of the quorum check that ends the gap.
     pub at_ms: u64,
-    /// The leader's wall clock at the later check.
+    /// The leader's wall clock at the quorum check that ends the gap.
     pub wall_ms: u64,
     /// The gap's length, by the leader's monotonic clock.
     pub length_ms: u64,
@@ -119,7 +119,7 @@ impl Outage {
     fn covers(&self, restore: &RestoreOrigin, now_ms: u64, wall_ms: u64) -> bool {
         // Estimate when the restore was made from its age, which needs no wall clock of the other machine.
         let made_by_ms = wall_ms.saturating_sub(restore.ran_ms);
-        // The leader's wall clock may have been set back since the outage.
+        // Also derive the outage's end from its age in cluster time, in case the wall clock was set back.
         let ended_by_ms = wall_ms.saturating_sub(now_ms.saturating_sub(self.ended_at_ms));
         self.from_wall_ms < made_by_ms.min(restore.index / 1000)
             && made_by_ms < ended_by_ms.min(self.to_wall_ms)
@@ -129,9 +129,9 @@ impl Outage {
 /// `meta/successors`: the cluster's outages, and its verdicts on restored copies of it. A restore clears it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SuccessorsRecord {
-    /// Oldest first; at most [`OUTAGES_KEPT`].
+    /// The last [`OUTAGES_KEPT`] outages, oldest first.
     pub outages: Vec<Outage>,
-    /// Ids of the restored copies that were decided about, oldest first; at most [`SUCCESSORS_KEPT`].
+    /// The ids of the last [`SUCCESSORS_KEPT`] restored copies that [`Self::judge`] has seen, oldest first.
     pub judged: Vec<String>,
     /// The id of the cluster that has replaced this one. While it is set, no key is acquired or renewed.
     pub superseded_by: Option<String>,
@@ -149,8 +149,8 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Marks this cluster as replaced if `successor` was restored from it during an outage. Each is judged
-    /// once, so that it cannot stop the cluster after a later outage or after an operator has resumed it.
+    /// Marks this cluster as replaced if `successor` was restored from it during an outage. A successor is
+    /// judged only once, so it cannot stop the cluster after a later outage or an operator's resume.
     pub fn judge(&mut self, successor: &RestoreOrigin, now_ms: u64, wall_ms: u64) {
         if self.judged.contains(&successor.cluster_id) {
             return;
@@ -161,7 +161,7 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Returns the restored copies that must stop. Empty if this cluster was replaced, so that one survives.
+    /// Returns the restored copies that must stop. Empty if this cluster was replaced: its copy must run.
     pub fn outlasted(&self) -> &[String] {
         if self.superseded_by.is_none() { &self.judged } else { &[] }
     }

@@ -95,7 +95,7 @@ pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machin
     })
 }
 
-/// Unpacks below `dir` the settings that [`unpack`] would put into `installed`, and points `copy` at them.
+/// Like [`unpack`], but puts the settings below `dir` instead of into `installed`, and points `copy` at them.
 pub(crate) async fn unpack_elsewhere(
     installed: &Layout,
     archive: &Path,

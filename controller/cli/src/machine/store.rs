@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 pub(crate) const CREDENTIALS: [&str; 2] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
-/// The endpoint variables, which may differ between machines, for example if each runs a store node.
+/// The S3 endpoint variables. They may differ between machines, as when each machine runs an S3 server.
 const ENDPOINTS: [&str; 4] = ["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_S3_ENDPOINT"];
 const ALLOW_HTTP: &str = "AWS_ALLOW_HTTP";
 /// Timeout for testing a store, by listing a folder and perhaps writing a small object.
@@ -25,7 +25,6 @@ const TRIAL_NAME: &str = "holdfast-init";
 #[derive(Clone, Default)]
 pub(crate) struct StoreAccess {
     pub(crate) variables: BTreeMap<String, String>,
-    /// The store's CA certificates, in PEM.
     pub(crate) ca: Option<String>,
 }
 
@@ -62,7 +61,7 @@ impl StoreAccess {
         if problems.is_empty() { Ok(Self { variables, ca }) } else { Err(problems) }
     }
 
-    /// Returns a problem if the credentials are temporary, which is not acceptable for `what`.
+    /// Returns an error message if the credentials are temporary. `what` names what they are needed for.
     pub(crate) fn expiry_problem(&self, what: &str) -> Option<String> {
         let expires = self.variables.contains_key("AWS_SESSION_TOKEN");
         expires.then(|| format!("AWS_SESSION_TOKEN is set, but {what} needs credentials that do not expire"))

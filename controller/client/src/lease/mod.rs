@@ -1,7 +1,7 @@
 //! Keys that this program holds itself, without a drone.
 //!
-//! A lease has no task or timer of its own. `rounds` assigns it to a round of leases with the same namespace
-//! and ttl. Each round has one task (`renewer`), which sends the requests that its `schedule` decides on.
+//! A lease has no task or timer of its own. The module `rounds` groups leases by namespace and ttl into
+//! renewal rounds. Each round has one task (`renewer`), which renews when its `schedule` says so.
 
 mod release;
 mod renewer;

@@ -82,7 +82,6 @@ pub struct Purpose<'a> {
     pub cluster: &'a str,
     /// The last part of the path, such as `proxy-socket`, with its query.
     pub socket: &'a str,
-    /// Maximum size of a message from the controller.
     pub message_bytes_max: usize,
     /// Whether to fail before the handshake if the network path drops large packets.
     pub needs_large_packets: bool,
@@ -96,7 +95,6 @@ impl Purpose<'_> {
     }
 }
 
-/// Percent-encodes `text` for use as a path segment or query value.
 pub fn percent_encoded(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');

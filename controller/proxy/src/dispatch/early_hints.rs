@@ -5,7 +5,6 @@ use hyper::{Request, StatusCode};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
-/// Maximum number of `Link` headers kept for one request.
 const LINKS_MAX: usize = 32;
 const LINK_BYTES_MAX: usize = 2 * 1024;
 

@@ -6,9 +6,11 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 /// The cookie with the token. The `__Host-` prefix keeps sibling hosts from setting it. The other cookies'
 /// names begin with this one, so that [`hide`] and [`protect`] cover them.
 pub(crate) const TOKEN: &str = "__Host-holdfast";
-/// The cookie with a hash of the last user, whose tabs can outlive the token.
+/// The cookie with a hash of the last user who logged in. It reveals a change of user even after the token
+/// has expired, when that user's tabs may still be open.
 pub(crate) const USER: &str = "__Host-holdfast-user";
-/// A short-lived cookie that the login page's script sets. It stands in for that page's `Referer`.
+/// A short-lived cookie that the login page's script sets. It shows that a request came from that page, even
+/// if the browser sends no `Referer`.
 pub(crate) const PAGE: &str = "__Host-holdfast-page";
 /// The longest cookie lifetime that browsers honour.
 pub(crate) const AGE_S_MAX: u64 = 400 * 24 * 60 * 60;
@@ -28,7 +30,7 @@ pub(super) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// Returns the value of the cookie `name`. Returns `None` for duplicates, since one of them must be injected.
+/// Returns the value of the cookie `name`, or `None` if it occurs twice, since someone else then set one.
 pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     let value = values.next()?;

@@ -25,7 +25,7 @@ pub(crate) struct Route {
     pub(crate) cluster: String,
     /// If set, requests must be sent to this subdomain of the cluster.
     pub(crate) subdomain: Option<String>,
-    /// Whether a route without a subdomain is refused under all subdomains.
+    /// Whether a route without a `subdomain` accepts only the cluster's own host, and no subdomain of it.
     pub(crate) exact_host: bool,
     /// For a key URL, the origins that may frame and call it.
     pub(crate) allowed_origins: Vec<String>,

@@ -51,7 +51,7 @@ impl Mobility {
     }
 }
 
-/// Returns the start's `need` as if the key's files were saved, or `None` if changing drones is risky.
+/// Returns what the start would need once the key's files are saved, or `None` if changing drones is risky.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;
@@ -72,7 +72,7 @@ fn targets_if_crowded(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
 }
 
 impl SuitableDrones<'_> {
-    /// Returns drones with far fewer backends than `home` that rank as well, but for lacking the key's files.
+    /// Returns drones with far fewer backends than the key's `home` drone, and otherwise as suitable for it.
     pub(super) fn emptier_than(
         &self,
         home: &ListedDrone,

@@ -276,7 +276,8 @@ async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<Dr
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
-/// Returns the error for a leadership transfer sent to a follower, which must not depose another member.
+/// Returns the error for a leadership transfer sent to a follower. The request is not forwarded, because it
+/// must not depose a member other than the one that was asked.
 fn not_the_leader(status: &ReplicaStatus) -> Failure {
     let this = format!("member {} is not the leader, so it has nothing to hand over", status.id);
     match &status.leader {

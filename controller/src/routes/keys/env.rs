@@ -1,4 +1,4 @@
-//! Routes for a key's environment variables. Its next backend gets those in its template's `key_env`.
+//! Routes for a key's environment variables. A backend gets those that its template's `key_env` names.
 
 use super::{check_key, check_key_access, named_key};
 use crate::app::{App, Consistency};

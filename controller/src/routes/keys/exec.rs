@@ -33,7 +33,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 const ID_BYTES_MAX: usize = 64;
 const DRONE_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(Duration::from_secs(4));
-/// How long an exec request waits for a starting backend. The drone needs most of the client's 12 s.
+/// How long an exec request waits for a starting backend. It is short because the client times out after 12
+/// s, and the drone's reply may take most of that.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for a silent drone to find a new leader, before its commands count as lost.
 const RECONNECT_MS: u64 = 10_000;
@@ -128,7 +129,7 @@ async fn ask_drone(
 
 /// Starts a command at most once. If the response is lost, asks the drone whether it has the command.
 async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<ExecResult> {
-    // Send empty input as a harmless probe for the command.
+    // To check whether the drone has the command, send it empty input, which is harmless.
     let lookup = ExecQuery { action: ExecAction::Input(ExecInput::default()), ..start.clone() };
     let result = RelayedJob::new(drone, start, DRONE_TIMEOUT).run(&app.store, &app.sessions).await;
     if !matches!(&result, Some(Err(failure)) if is_cut_off::<ExecQuery>(failure)) {
@@ -181,7 +182,7 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     };
     if caller.needs_grants()
         && let Some(from) = view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?.template
-        // Assume that a version which is not stored had secrets.
+        // If the template version is no longer stored, assume that it had secrets.
         && view.template_version(&from.name, from.version)?.is_none_or(|it| it.template.has_secrets())
     {
         let why = "a tenant cannot run commands in a backend whose template has `env`, `key_env` or code, because a \

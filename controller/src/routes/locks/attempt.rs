@@ -68,7 +68,7 @@ pub struct Attempt {
     app: App,
     pub(super) key: KeyConfig,
     pub(super) proposal: Proposal,
-    /// Whether the claim id is random, because the request has neither its own nor an `Idempotency-Key`.
+    /// Whether the claim id is random, because the request named neither a claim id nor an `Idempotency-Key`.
     pub(super) has_random_claim: bool,
     /// Set while the leader may propose this lock request right after the current holder's release.
     offered: Option<oneshot::Receiver<ProposedClaim>>,
@@ -157,16 +157,16 @@ impl Attempt {
         self.may_hold = false;
     }
 
-    /// Withdraws the attempt, and continues under a new number. A leader may withdraw the old number at any
-    /// time, which must not free a key that this request acquires later (invariant 1).
+    /// Withdraws the attempt, and continues under a new attempt id. A leader may apply the withdrawal at any
+    /// later time, and it must not free a key that this request acquires afterwards (invariant 1).
     pub(super) fn restart(&mut self) {
         self.withdraw(Vec::new());
         if let Command::Claim { claim, attempt, .. } | Command::ClaimManaged { claim, attempt, .. } =
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Also replace a random claim id. Reusing it could renew the old attempt's lock, which only a
-            // withdrawal by that id frees, and the caller does not know the id.
+            // Replace a random claim id too. If it were reused, it could renew the old attempt's lock. Only a
+            // withdrawal by claim id would then free that lock, and the caller does not know the id.
             if self.has_random_claim {
                 *claim = rand::random();
             }

@@ -72,7 +72,7 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Sums the key's waiters at all members that answer, since followers queue waits that they cannot forward.
+/// Sums the key's waiters at all members that answer. A follower has its own if it cannot reach the leader.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

@@ -20,7 +20,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, RenewalPlan};
 use std::collections::BTreeMap;
 
-/// Maximum locks renewed one by one at a time, because they belong to another renewal round.
+/// Maximum concurrent renewals of single locks, which are needed for locks in another renewal round.
 const SINGLE_RENEWALS_MAX: usize = 32;
 
 pub fn route() -> Route {

@@ -37,7 +37,7 @@ fn add_rules(object: &mut Object, rules: &Value) {
     }
 }
 
-/// Returns a copy of schema `name`, or an empty object, which fails the document's tests.
+/// Returns a copy of schema `name`. A missing one gives an empty object, so that the OpenAPI tests fail.
 fn object_named(components: &Components, name: &str) -> Object {
     match components.schemas.get(name) {
         Some(RefOr::T(Schema::Object(object))) => object.clone(),

@@ -15,8 +15,8 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// The next step in closing a working copy. No backend uses the copy from `Compare` on, nor while a save
-/// without a controller is planned.
+/// The next step in closing a working copy. No backend uses the copy in `Compare` and later steps, or in a
+/// step that holds a `SavePlan`.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -134,12 +134,13 @@ impl WorkingCopyClose {
                 Ok(save) => self.commit(copy, &logged, save),
                 Err(failure) => self.fail_save(copy, logged, failure),
             },
-            // The store has lost the upload before its commit.
+            // The store lost the uploaded save before it was committed, so upload it again.
             (Finish, Err(failure)) if failure.is_damage() => {
                 copy.vacate().final_save = FinalSave::Due;
                 Err(failure)
             }
-            // Report only `Pending` if a test write works: a nearly full store passes other drones' too.
+            // The save failed, but a test write worked. The store may be nearly full, and then no other drone
+            // would do better, so report `Pending`, which keeps the key here.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -162,7 +163,7 @@ impl WorkingCopyClose {
     fn read(&mut self, copy: &mut WorkingCopy, now: Instant) -> NextEffects<()> {
         let mut effects = Vec::new();
         if copy.vacancy().is_some() {
-            // Request a sync first, since the machine may be shutting down while no controller replies.
+            // Sync the copy to disk first: the machine may be shutting down while no controller replies.
             copy.await_sync(now);
             effects.push(FilesEffect::RequestSync);
         }
@@ -214,7 +215,8 @@ impl WorkingCopyClose {
         if copy.open_note().is_some() {
             effects.push(FilesEffect::WriteNote(copy.note_update(review.head_id(), None)));
         }
-        // The files' last writer repairs a damaged save from its equal copy, unless newer files may exist.
+        // If the last save is damaged and this drone wrote it, save it again from the identical working copy.
+        // Skip that if newer files may exist elsewhere.
         let was_home = record.home.as_ref().is_some_and(|home| home.data_id == copy.boot.data_id);
         let heals = has_copy && was_home && record.is_damaged && !record.is_open && logged.is_current();
         self.emit(effects, if heals { ClosePhase::Reopen(review) } else { ClosePhase::Finish })
@@ -281,7 +283,8 @@ impl WorkingCopyClose {
     }
 }
 
-/// Plans the final save from local metadata alone, for an unused working copy of this boot, unless uploaded.
+/// Plans the final save without asking a controller. This works only for a working copy that was opened in
+/// this boot, has no backend, and is not uploaded yet.
 fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     let facts = &copy.note.as_ref()?.facts;
     let generation = facts.opened?;
@@ -289,7 +292,7 @@ fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     (!is_uploaded && facts.boot_id == copy.boot.id && facts.data_id == copy.boot.data_id).then(|| SavePlan {
         tenant: Tenant { cluster_id: None, epoch: generation.epoch },
         generation,
-        // The save named on disk may be so old that its objects are being deleted, so take the later one.
+        // Take the later of the base save on disk and the last commit, since the base may be deleted by now.
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
         format: SaveFormat::V1,

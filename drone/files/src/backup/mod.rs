@@ -1,4 +1,4 @@
-//! Backs up a store, and the controllers with it.
+//! Backs up a store of saved files, together with the controllers' state.
 
 pub(crate) mod backups;
 pub(crate) mod generations;

@@ -53,7 +53,6 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
         }
     }
 
-    /// Dequeues the next waiter that can be served.
     fn next(&mut self) -> Option<(C, Waiter<C>)> {
         self.queues.retain_mut(|(_, waiters)| {
             while waiters.pop_front_if(|waiter| waiter.grant.is_closed()).is_some() {}

@@ -23,7 +23,8 @@ pub(crate) fn is_zeros(data: &[u8]) -> bool {
     data == &ZEROS[..data.len()]
 }
 
-/// The first half of a BLAKE3 hash. Keys share no chunks, so a collision (2^64 steps) hurts only its forger.
+/// The first half of a BLAKE3 hash. Keys share no chunks, so someone who forges a collision (2^64 steps) can
+/// damage only their own key's files.
 pub(crate) type Hash = [u8; 16];
 
 pub(crate) fn hash(data: &[u8]) -> Hash {

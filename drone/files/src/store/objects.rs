@@ -93,7 +93,7 @@ pub trait Objects: Send + Sync {
     /// Writes an object, and returns once it is durable.
     async fn put(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()>;
 
-    /// Stores the manifest that completes a save, unlike a manifest that is copied only for its chunks.
+    /// Stores the manifest that completes a save. A manifest copied only for its chunks uses [`Self::put`].
     async fn put_save(&self, folder: &Folder, name: &str, pieces: Vec<Bytes>) -> Result<()> {
         self.put(folder, name, pieces).await
     }

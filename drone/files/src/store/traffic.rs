@@ -18,7 +18,8 @@ const MEDIUM_BYTES_MAX: u64 = 512 << 10;
 const SHARE_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Extra concurrent transfers, which keep the link busy while others wait for a response.
 const SPARE_TRANSFERS: usize = 2;
-/// The limit on concurrent large transfers until the link's rate is known. One save can't buffer as many.
+/// The limit on concurrent large transfers until the link's rate is known. A single save never reaches it,
+/// since its buffer holds fewer packs.
 const FIRST_LIMIT: usize = 8;
 /// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
@@ -29,7 +30,8 @@ const REORDER_WINDOW: Duration = Duration::from_secs(1);
 /// A transfer without progress for this long stops counting against the concurrency limit.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
 const ADVANCING_MAX: Duration = Duration::from_secs(10);
-/// An upload's timeout allows for this rate, since a proxy may acknowledge all data before forwarding it.
+/// The slowest rate that an upload's timeout allows for. Progress cannot always be observed, since a proxy
+/// may acknowledge all data before forwarding it.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,7 +68,6 @@ impl Payload {
 #[derive(Debug)]
 struct Queue {
     limit: usize,
-    /// The total bytes that this queue's transfers have moved.
     bytes: u64,
 }
 
@@ -223,12 +224,14 @@ impl Traffic {
         }
     }
 
-    /// Returns the time of a transfer's last progress, to detect stalls. A small one counts only its own.
+    /// Returns when a transfer last made progress, to detect stalls. Unless it is small, the progress of
+    /// transfers that it may be queued behind counts too.
     pub fn quiet_since(&self, id: u64) -> Option<Instant> {
         self.running.get(&id).map(|flow| if flow.queue.is_some() { flow.alive_at } else { flow.moved_at })
     }
 
-    /// Returns true if switching servers would waste progress. A long transfer stays so through longer gaps.
+    /// Returns true if a transfer has moved data recently, so that switching servers would waste progress.
+    /// The longer it has been moving, the longer it may pause.
     pub fn is_advancing(&self, id: u64, now: Instant) -> bool {
         self.running.get(&id).is_some_and(|flow| now < flow.advancing_until)
     }

@@ -66,7 +66,7 @@ impl KeyStore {
             futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        // Keep `is_from_archive` true for the fork: no backend has owned its files either.
+        // If the source came from an archive, date the fork so that `is_from_archive` is true for it too.
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))

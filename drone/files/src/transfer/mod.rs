@@ -1,4 +1,4 @@
-//! Uploads, downloads, copies and collects saves.
+//! Uploads, downloads, copies and garbage-collects saves.
 
 pub(crate) mod base;
 pub(crate) mod checkout;

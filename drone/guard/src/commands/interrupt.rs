@@ -18,13 +18,13 @@ const GRACE: Duration = Duration::from_secs(5);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 /// The limit on rescans for processes that were forked while their parents were being stopped.
 const SCANS_MAX: usize = 16;
-/// The numbers of two fields of `/proc/PID/stat`.
+/// The positions of these two fields in `/proc/PID/stat`, numbered as in proc(5).
 const FOREGROUND_GROUP: usize = 8;
 const IGNORED_SIGNALS: usize = 33;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Interruption {
-    /// The caller has disconnected. As with ssh, this spares `nohup` and a terminal's background jobs.
+    /// The caller has disconnected. As with ssh, `nohup` processes and a terminal's background jobs survive.
     HangUp {
         is_terminal: bool,
         is_input_cut: bool,
@@ -48,7 +48,7 @@ fn is_alive(process: &Process) -> bool {
     matches!(processes::one(process.pid), Ok(Some(now)) if now.started == process.started && !now.zombie)
 }
 
-/// Signals `process` unless its PID was reused. The caller detects a failure by its survival.
+/// Signals `process` unless its PID was reused. Errors are ignored, since the caller checks for survivors.
 fn signal(process: &Process, signal: i32) {
     if let Ok(Some(handle)) = processes::handle(process.pid)
         && is_alive(process)
@@ -94,13 +94,13 @@ impl Targets {
         let all = processes::lineage()?;
         let Process { pid: leader, started, .. } = self.leader;
         let is_id_reused = all.iter().any(|it| it.pid == leader && it.started != started);
-        // The leader has no session of its own yet if it has only just been forked.
+        // Match the session leader by PID too: just after its fork, it has not created its session yet.
         let is_in_session =
             |pid| pid == leader || getsid(Some(Pid::from_raw(pid))) == Ok(Pid::from_raw(leader));
         let (mut found, _) =
             split_subtrees(all, |it| self.is_known(it) || (!is_id_reused && is_in_session(it.pid)));
         if let Interruption::HangUp { is_terminal, is_input_cut } = self.interruption {
-            // Don't spare a `nohup` process that reads the truncated input: it would wait forever.
+            // Kill even a `nohup` process if the caller's input to it was cut off: it would wait forever.
             let lacks_input = |it: &Process| {
                 is_input_cut && fs::read_link(input_of(it)).is_ok_and(|file| file != Path::new("/dev/null"))
             };

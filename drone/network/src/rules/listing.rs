@@ -15,7 +15,6 @@ pub struct ListedChain<'a> {
     /// The hook, if this is a base chain of the type `filter`.
     pub filter_hook: Option<&'a str>,
     pub has_drop_policy: bool,
-    /// The text and the handle of each rule.
     pub rules: Vec<(&'a str, Option<u64>)>,
 }
 

@@ -85,8 +85,8 @@ async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     says_running.unwrap_or_else(|| !engine.shows_processes())
 }
 
-/// Kills a container's processes until none is left and its permit, if any, is gone. If no process was ever
-/// seen here, it continues for as long as the engine reports the container as running.
+/// Kills a container's processes until none is left and its start permit file, if any, is gone. If no process
+/// was ever seen here, keeps trying for as long as the engine reports the container as running.
 async fn kill(engine: &Engine, id: &str, permit: Option<&Path>, seen: bool) {
     let remains = Arc::new(Leftovers::new(id, permit.map(Path::to_owned)).with_seen(seen));
     loop {

@@ -5,7 +5,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
-/// A connection with or without TLS.
 #[derive(Debug)]
 pub enum Stream<T> {
     Plain(T),
@@ -28,7 +27,6 @@ impl<T> Stream<T> {
         }
     }
 
-    /// Returns whether ALPN negotiated HTTP/2.
     pub fn is_http2(&self) -> bool {
         match self {
             Self::Plain(_) => false,

@@ -67,9 +67,9 @@ impl std::fmt::Display for BackendStatus {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum TerminationKind {
-    /// SIGTERM, then SIGKILL after the grace period or at the hard deadline.
+    /// Sends SIGTERM, and then SIGKILL after the grace period or at the hard deadline.
     Soft,
-    /// Immediate SIGKILL.
+    /// Sends SIGKILL at once.
     Hard,
 }
 
@@ -227,7 +227,7 @@ pub struct ListedBackend {
     /// The backend's fencing token, if the drone knows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<u64>,
-    /// The state, if known. A listed `terminated` must also be reported, since only a report frees the key.
+    /// The state, if known. Listing `terminated` here does not free the key: that takes a state report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<BackendState>,
 }

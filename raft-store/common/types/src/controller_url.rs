@@ -50,7 +50,6 @@ impl AccessToken {
         }
     }
 
-    /// Returns the token's secret text.
     pub fn secret(&self) -> &str {
         &self.0
     }
@@ -102,7 +101,6 @@ impl ControllerUrl {
         &self.url
     }
 
-    /// Returns the access token for this controller, if there is one.
     pub fn token(&self) -> Option<&AccessToken> {
         self.token.as_ref()
     }

@@ -30,7 +30,6 @@ pub enum MachineRole {
 impl MachineRole {
     pub const ALL: [Self; 3] = [Self::Controller, Self::Drone, Self::Proxy];
 
-    /// Returns the role's name in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Controller => "controller",

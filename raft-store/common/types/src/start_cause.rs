@@ -1,7 +1,6 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-/// Why a backend was started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]

@@ -24,7 +24,6 @@ pub struct ClusterTime(u64);
 pub struct WallTime(u64);
 
 impl ClusterTime {
-    /// Wraps a number of milliseconds that is in cluster time.
     pub fn from_ms(cluster_ms: u64) -> Self {
         Self(cluster_ms)
     }
@@ -50,12 +49,10 @@ impl ClusterTime {
 }
 
 impl WallTime {
-    /// Reads this machine's clock.
     pub fn now() -> Self {
         Self(UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64))
     }
 
-    /// Wraps a number of milliseconds that is in wall time.
     pub fn from_ms(wall_ms: u64) -> Self {
         Self(wall_ms)
     }

@@ -37,7 +37,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns the revocations that cover a token, at most four. Reads only the counts if the cluster has none.
+/// Returns the revocations that cover a token, at most four. Looks up no rows if the cluster has none.
 fn revocations_of(
     view: &View<impl ReadState>,
     key: &KeyConfig,

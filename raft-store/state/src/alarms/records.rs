@@ -22,10 +22,10 @@ pub struct AlarmRecord {
     /// The log index at which the alarm rang, or was set again while due. A backend with a larger fencing
     /// token started after that.
     pub rung_index: Option<u64>,
-    /// The log index at which the alarm was set, until a backend sets or reads it. A backend with a smaller
-    /// fencing token cannot change the alarm.
+    /// The log index at which the alarm was set, or `None` once a backend has set or read it. A backend that
+    /// started before that index (its fencing token is smaller) cannot change the alarm.
     pub unread_since: Option<u64>,
-    /// A backend tried to change the alarm without having read it, and so is not kept awake by it.
+    /// Whether a backend tried to change the alarm without reading it. The alarm then does not keep it awake.
     pub is_passed_over: bool,
     /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
@@ -115,7 +115,7 @@ pub struct UnsavedAlarm {
     pub template_id: u64,
     pub tag: String,
     pub at_ms: u64,
-    /// The backend's fencing token, `on_loss` and ttl, copied because its record may be swept first.
+    /// The backend's fencing token, `on_loss` and ttl, copied since the backend may be deleted first.
     pub token: u64,
     pub on_loss: OnLoss,
     pub ttl_ms: u64,

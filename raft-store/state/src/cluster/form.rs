@@ -30,7 +30,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outco
         max_ttl_ms: form.max_ttl_ms,
     };
     if let Some(mut restored) = cx.view().restored()? {
-        // Keep the backup's settings, but not its id or secret, so old drones and tokens show as foreign.
+        // Keep the backup's settings. Take a new id and secret, so old drones and tokens show as foreign.
         record.lease = restored.lease;
         record.max_ttl_ms = restored.max_ttl_ms;
         record.terminated_keep_ms = restored.terminated_keep_ms;

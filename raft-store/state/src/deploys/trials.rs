@@ -67,7 +67,8 @@ pub(crate) fn judge_trial(
     };
     // Any exit is a failure if the key is kept running. Other backends may exit when their work is done.
     let has_failed = backend.has_failed() || (backend.ended_by_itself() && is_kept(cx, &backend.key)?);
-    // Reaching the lifetime limit is a success, unless interrupted: on a lost drone it may have died earlier.
+    // A backend that reached its lifetime limit counts as a success. An interrupted one does not, since on a
+    // lost drone it may have died earlier.
     let has_outlived = !backend.was_interrupted()
         && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= cx.now_ms);
     // A clean exit is no success if the template has kept keys, since their backends must keep running.

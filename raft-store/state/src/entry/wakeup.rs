@@ -15,7 +15,6 @@ pub enum Wakeup {
         namespace: String,
         name: String,
     },
-    /// There are new events in `key_events`.
     KeyEvents,
     /// Keys were renewed. Sent only while someone watches ([`holdfast_tables::Txn::emit_renewals`]).
     Renewed(Renewal),

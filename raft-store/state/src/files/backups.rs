@@ -16,7 +16,8 @@ impl OneVersion for BackupsRecord {}
 pub struct BackupsRecord {
     /// The targets by URL, at most [`BACKUP_TARGETS_MAX`].
     pub targets: BTreeMap<String, BackupTarget>,
-    /// The target of scheduled backups. It survives [`BackupChange::Forgotten`], or it would be re-added.
+    /// The target of scheduled backups. [`BackupChange::Forgotten`] leaves this set, since a controller would
+    /// otherwise schedule the same target again.
     pub scheduled: Option<String>,
 }
 
@@ -25,7 +26,6 @@ pub struct BackupTarget {
     /// When the last successful run ended, or else when the target was recorded.
     pub since_wall_ms: u64,
     pub has_succeeded: bool,
-    /// The error of the last run, if it failed.
     pub failure: Option<String>,
     /// How long the target retains backup generations.
     pub keep_ms: Option<u64>,
@@ -44,7 +44,8 @@ pub enum BackupChange {
 }
 
 impl BackupsRecord {
-    /// Applies `change` to the target `url`. With too many targets, evicts the oldest other unscheduled one.
+    /// Applies `change` to the target `url`. If there are too many targets, evicts the oldest one that is
+    /// neither `url` nor scheduled.
     pub fn change(&mut self, url: &str, wall_ms: u64, change: &BackupChange) {
         let new = BackupTarget { since_wall_ms: wall_ms, ..BackupTarget::default() };
         let target = self.targets.entry(url.to_owned()).or_insert_with(|| new.clone());

@@ -34,7 +34,8 @@ pub(super) fn keep_last_save(
         let obsolete = versions.last_saves.iter().position(is_obsolete);
         let kept = &mut versions.last_saves;
         if let Some(at) = obsolete.or((kept.len() >= LAST_SAVES_MAX).then_some(0)) {
-            // Keep the checkpoint if a user has requested that save since: it then has a later date.
+            // Remove the oldest or obsolete pin and its checkpoint. A checkpoint that a user has requested
+            // since then has a later date, and so stays.
             let dropped = kept.remove(at).save;
             saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));
         }

@@ -9,7 +9,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
-/// Returns true if a restore may lock a kept key: its starts are paused, or it has no files in this store.
+/// Returns true if a restore may lock an always-running key: it is paused, or has no files in this store.
 fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
@@ -18,7 +18,7 @@ fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, S
     Ok(record.is_none_or(|record| record.checkpoints.paused_by(cx.now_ms).is_some()))
 }
 
-/// Locks a key so that an operator can replace its files. A kept key must be suspended or paused.
+/// Locks a key so that an operator can replace its files. An always-running key must be suspended or paused.
 pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
     let mut held = cx.view().key(&key.namespace, &key.name)?;
     let rules = cx.view().key_rules(&key.namespace, &key.name)?;

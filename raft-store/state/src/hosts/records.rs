@@ -4,7 +4,7 @@ use holdfast_types::KeyConfig;
 
 impl OneVersion for HostRecord {}
 
-/// `hosts/{host name}`: the key that requests for this host name are routed to, and start.
+/// `hosts/{host name}`: the key that serves this host name. A request starts the key if necessary.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HostRecord {
     pub key: KeyConfig,

@@ -61,7 +61,6 @@ pub enum Command {
         namespace: String,
         name: String,
     },
-    /// Registers a drone's new session.
     RegisterDrone(RegisterDrone),
     Heartbeats(Vec<HeartbeatItem>),
     Terminate {
@@ -75,7 +74,7 @@ pub enum Command {
         drone: String,
         /// `false` also cancels the deadline.
         draining: bool,
-        /// The cluster time until the remaining backends are terminated. `None` keeps an earlier deadline.
+        /// Milliseconds of cluster time until its backends are terminated. `None` keeps any deadline.
         deadline_in_ms: Option<u64>,
     },
     /// Revokes the connection tokens that a user has for a backend.
@@ -115,7 +114,7 @@ pub enum Command {
     /// Replaces the list of proxies that are connected to a controller.
     Proxies {
         controller: u64,
-        /// At most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`].
+        /// The connected proxies, at most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`].
         proxies: Vec<ConnectedProxy>,
     },
     /// Applies a proxy's step in obtaining the certificate of its cluster's domain.
@@ -179,7 +178,7 @@ pub enum Command {
     },
     /// Like [`Acquire`], but starts the backend from a template's current version or its version on trial.
     Start(Box<Start>),
-    /// Makes the leader start `key` from `template` whenever it is free. `None` stops keeping the key.
+    /// Makes the leader start `key` from `template` whenever the key is free. `None` removes that rule.
     Keep {
         key: KeyConfig,
         template: Option<String>,
@@ -213,7 +212,7 @@ pub enum Command {
         name: String,
         from: u64,
         to: u64,
-        /// Why `from` is broken, if it is.
+        /// Why version `from` is broken, if that is the reason for the rollback.
         cause: Option<String>,
     },
     /// Records the results of a drone's self-checks. Ignored if the drone has a newer session.
@@ -254,7 +253,7 @@ pub enum Command {
     Addresses {
         controller: u64,
         own: BTreeSet<IpAddr>,
-        /// At most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`].
+        /// The addresses of at most [`crate::proxies::PROXIES_PER_CONTROLLER_MAX`] proxies.
         proxies: BTreeSet<ProxyAddresses>,
     },
     /// Changes the proxies' TLS certificates or their orders.
@@ -269,7 +268,7 @@ pub enum Command {
     StopLock(LockToken),
     /// Changes the record of the clusters that were restored from this cluster's backups.
     Successor(SuccessorCommand),
-    /// Like [`Self::RollBack`], but spares keys with files that have served with a version later than `to`.
+    /// Like [`Self::RollBack`], but spares keys that have files and have served on a version after `to`.
     RollBackSparingKeys {
         name: String,
         from: u64,

@@ -17,7 +17,7 @@ use holdfast_keys::{
 };
 use holdfast_tables::{ReadState, StateError, View};
 
-/// Maximum number of keys in one command. This fills a log entry, and other drones' commands wait behind it.
+/// Maximum number of keys in one command. That many fill a log entry, which other drones must wait behind.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are identified by position, so every method must get the same `keys`.
@@ -26,7 +26,8 @@ pub struct RenewalPlan<Owner = i32> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
-    /// The commands to propose. Renewal rounds come first: a key that joins one invalidates its command.
+    /// The commands to propose. Those for renewal rounds come first, because renewing a key by name can add
+    /// it to a round, and a command that was planned for the unchanged round is then refused.
     parts: Vec<Part>,
     outcomes: Vec<RenewOutcome>,
 }
@@ -94,7 +95,8 @@ impl<Owner> RenewalPlan<Owner> {
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Read the rounds before their lease pages: an unchanged serial then proves the pages were current.
+        // Read the renewal rounds before the lease pages. If a round's serial is still the same when the
+        // command is applied, the pages that were read are then known to be current too.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {
@@ -166,7 +168,7 @@ impl<Owner> RenewalPlan<Owner> {
 }
 
 impl NamedPage {
-    /// Marks `key` as requested and returns its renewal round's position, if it is in one under this token.
+    /// Marks `key` as requested, and returns the index of its renewal round, if its token is in one.
     fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
         let at = self.page.find(&key.id).ok()?;
         let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;

@@ -38,7 +38,8 @@ pub(super) fn choose_drone(
     Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
 }
 
-/// Once `backend` is ready, demotes the drones where its key just failed, and lifts its own drone's demotion.
+/// Handles a `backend` that became ready. Its workload evidently works, so this demotes the drones where the
+/// key just failed, and lifts any demotion of the backend's own drone.
 pub(crate) fn record_start_success(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some(start) = &backend.start else { return Ok(()) };
     let namespace = &backend.key.namespace;

@@ -1,7 +1,7 @@
 pub const TEMPLATES_MAX: u64 = 1_000;
 /// How many recent versions a template keeps, always including the current and the previous released one.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
-/// Maximum number of older versions that are kept in addition, because keys with files last served with them.
+/// How many older template versions are kept besides the recent ones, because keys with files last ran them.
 pub const KEYS_VERSIONS_MAX: usize = 40;
 /// The number of entries in a key's history of template versions that are kept regardless of their age.
 pub const VERSION_PERIODS_MIN: usize = 16;

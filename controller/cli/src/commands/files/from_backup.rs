@@ -50,7 +50,7 @@ impl BackupRestore {
             info => Some(info?),
         };
         let stores = client.files_stores().await?;
-        // Ignore the recorded store of a deleted key if no drone offers it: the key may restart in another.
+        // A deleted key may restart in another store, so ignore its recorded store if no drone uses that one.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {

@@ -22,7 +22,6 @@ use tokio::time::{sleep, timeout};
 
 /// Timeout for releasing the lock after a failure. If the release fails too, the lock expires.
 const RELEASE_MAX: Duration = Duration::from_secs(10);
-/// The holder name under which the cluster records the lock of a `files` command.
 const LOCK_HOLDER: &str = "holdfast files";
 const INTERRUPTED: &str = "\
 interrupted; running the same command again completes it. `holdfast files show` shows the key's last save";

@@ -1,4 +1,5 @@
-//! Waits until every machine is back or given up, because a take-over uses only the files that it finds.
+//! Waits until every machine has rejoined the restored cluster or is given up. Taking over the file store any
+//! earlier would miss the saves on the absent machines.
 
 use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
@@ -12,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_millis(500);
-/// How long to wait for a drone that has no machine record. Most belong to machines removed earlier.
+/// How long to wait for a drone without a machine record. Such a drone's machine was probably removed.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The machines and drones without which the restore continues.

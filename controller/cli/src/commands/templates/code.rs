@@ -61,7 +61,7 @@ impl CodeArgs {
     }
 }
 
-/// Warns if `config` names other code than the current, as an old file from `templates show` does.
+/// Warns if `config` would replace the template's current code, as an old file from `templates show` would.
 async fn warn_of_other_code(config: &Map<String, Value>, client: &Client, name: &str, out: &Out) {
     if let Some(Value::String(named)) = config.get(CODE_FIELD)
         && let Ok(template) = client.template(name).await
@@ -81,7 +81,7 @@ fn tokens(access: &ClusterAccess) -> BTreeSet<String> {
     secrets.filter(|secret| secret.len() >= SEARCHED_TOKEN_BYTES_MIN).map(str::to_owned).collect()
 }
 
-/// Lists the code in `dir`. Fails if a file contains one of `tokens`, as a CI checkout easily does.
+/// Lists the files in `dir`. Fails if one contains any of the access `tokens`, as a CI checkout may.
 fn scan(dir: &Path, tokens: &BTreeSet<String>) -> Result<CodeSource, CliError> {
     let _spinner = progress::spinner("listing the code");
     let source = CodeSource::scan(dir)?;

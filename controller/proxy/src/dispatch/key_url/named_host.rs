@@ -1,4 +1,4 @@
-//! Requests to a key's host name. A public one needs no token; others are served like the key's origin.
+//! Requests to a key's host name. A public host name needs no token; a private one works like a key URL.
 
 use super::{DeliveryState, deliver, next_route, responses};
 use crate::dispatch::access_log::Record;
@@ -17,7 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request for `/ready` waits to learn if its host is a key's. Load balancers use any host name.
+/// How long a request for `/ready` waits to learn whether its host name belongs to a key. If not, it is a
+/// load balancer's health check, which can use any host name.
 const READY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) enum NamedHost {

@@ -23,8 +23,8 @@ pub(crate) struct Mirrored {
     pub saved_id: Option<SavedId>,
     /// True if this directory's names may differ from the mirror's without any event to report it.
     pub needs_listing: bool,
-    /// True if this file's stamp was seen while the backend was paused, was by then too old to hide a change,
-    /// and has not moved since.
+    /// True if this file's metadata stamp was read while the backend was paused, and has not changed since.
+    /// Its timestamp was already old enough then that any later write would change it.
     pub is_quiesced: bool,
     pub is_sqlite_log: bool,
 }
@@ -94,7 +94,7 @@ impl Mirror {
         self.children.len()
     }
 
-    /// Returns the number of inodes, including orphans.
+    /// Returns the number of inodes, including orphans (those that have lost their last name).
     pub(super) fn inode_count(&self) -> usize {
         self.inodes.len() - self.free.len()
     }
@@ -110,12 +110,12 @@ impl Mirror {
             || self.inodes.get(id as usize).is_some_and(|it| !it.links.is_empty())
     }
 
-    /// Iterates over the ids in use from `first` on, excluding orphans.
+    /// Iterates over the ids in use from `first` on, except those of inodes that have no name left.
     pub fn ids_from(&self, first: Id) -> impl Iterator<Item = Id> {
         (first..self.inodes.len() as Id).filter(|&id| id == ROOT || !self[id].links.is_empty())
     }
 
-    /// Iterates over all ids in use, including orphans.
+    /// Iterates over all ids in use, including those of inodes that have no name left.
     pub fn all_ids(&self) -> impl Iterator<Item = Id> {
         self.ids_from(ROOT).chain(self.orphans.iter().copied())
     }
@@ -189,7 +189,8 @@ impl Mirror {
         id
     }
 
-    /// Links `id` as the free `name` in `dir`. A directory must have no other name, and not contain `dir`.
+    /// Adds the unused `name` in `dir` for inode `id`. If `id` is a directory, it must have no other name,
+    /// and must not contain `dir`.
     pub(super) fn link(&mut self, dir: Id, name: &Name, id: Id) {
         self.children.insert((dir, name.clone()), id);
         let link = (dir, name.clone());
@@ -218,7 +219,7 @@ impl Mirror {
         self.orphans.first().copied()
     }
 
-    /// Removes an orphan without children, and returns its id in the catalog.
+    /// Removes an inode that has no name and no children, and returns its id in the saved catalog.
     pub(super) fn remove(&mut self, id: Id) -> Option<SavedId> {
         self.orphans.remove(&id);
         self.set_target(id, b"");

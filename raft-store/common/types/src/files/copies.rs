@@ -30,7 +30,7 @@ pub struct ReplicaId {
 pub struct Voters {
     /// The voter set, or two sets in a joint membership. Empty until they are known.
     pub sets: Vec<Vec<u64>>,
-    /// The directory of each member, including learners.
+    /// The id of each member's replica directory, including the learners'.
     pub directories: BTreeMap<u64, DirectoryId>,
     /// The log index of the last change to `sets` or `directories`.
     pub index: u64,
@@ -59,7 +59,8 @@ impl Voters {
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
-    /// Returns true if the voters may change to `next`. Replicas have all saves up to their `complete` index.
+    /// Returns true if the voters may change to `next`. `complete` gives, for each replica, the log index up
+    /// to which it has all saves.
     ///
     /// `wanted` is the log index at which the change was first requested. A later save is on a majority of
     /// the current voters, which overlaps every majority of `next`. The next change of voters waits for that

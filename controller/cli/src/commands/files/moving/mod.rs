@@ -102,7 +102,7 @@ pub(super) async fn run(
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
-        // Record the new epoch now, because drones that offer the target cannot use it until then.
+        // Record the target's new epoch in the cluster now, since drones cannot use that store until then.
         mover.switch(&[]).await?;
     }
 
@@ -158,7 +158,8 @@ async fn until_given_up(
 type Present<'a> = HashSet<(&'a str, &'a str, Option<Save>)>;
 
 impl Mover<'_> {
-    /// Switches the keys to the target store if the drones are drained. Returns their count and next steps.
+    /// Switches the keys to the target store, provided that the operator has drained the drones. Returns the
+    /// number of keys, and the steps that are left for the operator.
     async fn finish_by_hand(&self, present: &Present<'_>) -> Result<(usize, String), CliError> {
         let records = self.source.records().await?;
         let obstacles = obstacles(&self.busy_keys(&records), &self.drones_of_source().await?);
@@ -345,7 +346,7 @@ impl Mover<'_> {
         Ok(failures)
     }
 
-    /// Makes the cluster own the target, and switches these keys. Returns each key's error, if any.
+    /// Records that the cluster owns the target store, and points `keys` at it. Returns each key's error.
     async fn switch(&self, keys: &[Copied<'_>]) -> Result<Vec<Option<String>>, CliError> {
         let heads = keys.iter().map(|(key, head)| KeyHead {
             name: key.name.clone(),
@@ -368,7 +369,8 @@ impl Mover<'_> {
     }
 }
 
-/// Claims the target unless an earlier run has, and returns the epoch. `earlier` are the source's claims.
+/// Claims the target store unless an earlier run has, and returns the claim's epoch. `earlier` lists the
+/// ownership claims in the source store.
 async fn claim(
     source: &SourceStore<'_>,
     mut earlier: Vec<(String, u64)>,
@@ -396,7 +398,7 @@ async fn claim(
         target.check_owner(&source.cluster_id, epoch).await?;
     }
     // Copy the source's earlier ownership claims, so that a restore accepts a backup of the source for the
-    // target too. Write them after this cluster's claim, so that an interruption leaves no former owner.
+    // target too. Write them last, or an interruption would leave a former cluster owning the target.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;

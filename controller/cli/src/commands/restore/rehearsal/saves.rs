@@ -62,7 +62,7 @@ pub(super) async fn check(
     let drone = here.layout.read(DRONE_ENV)?.map(|text| variables(&text));
     let offered = drone.as_ref().and_then(|settings| settings.get("HOLDFAST_FILES_STORE"));
     let offered = offered.and_then(|url| Store::open_with(url, drone.clone().unwrap_or_default()).ok());
-    // Always check the drones' store, since the state may predate the first save there.
+    // Always check the store that drones use, since the backup may predate the first save there.
     if let Some(store) = &offered {
         stores.entry(store.url().to_owned()).or_default();
     }
@@ -192,7 +192,7 @@ async fn read_key(
         },
     };
     for save in candidates {
-        // Stop at a deletion without verifying it, since even a damaged one takes effect.
+        // A save that records a deletion counts even if it is damaged, so do not verify it.
         if save.kind != SaveKind::Delete
             && let Some(why) = files.damage_in([save.id].into()).await?.remove(&save.id)
         {

@@ -174,7 +174,8 @@ fn with_explicit_code(mut checked: Value, history: &TemplateHistory) -> Value {
     checked
 }
 
-/// Restores `probe_as_visitor = false`, which a 0.7 controller drops and a newer one would default to true.
+/// Puts `probe_as_visitor = false` back into the checked template. A version 0.7 controller drops that field,
+/// and a newer controller would then default it to true.
 fn with_written_probe(mut checked: Value, written: &Map<String, Value>) -> Value {
     if let (Some(fields), Some(probe @ Value::Bool(false))) = (checked.as_object_mut(), written.get(PROBE)) {
         fields.insert(PROBE.to_owned(), probe.clone());
@@ -287,7 +288,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         Change::Released { previous } => ("released", Some(previous), 1),
         Change::RolledBack => ("restored", None, 1),
     };
-    // After a trial, even another version with identical content is outdated. `--force` relies on this.
+    // After a trial, restart even keys whose version has identical content, as `--force` requires.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
             runs != version

@@ -1,4 +1,4 @@
-//! Tries a new version on one key. The cluster judges it; this module restarts the key and checks it.
+//! Tries a template's new version on one key. This module restarts the key; the cluster judges the version.
 
 use super::files::TrialFiles;
 use crate::common::format::{cause, clean, duration, named};
@@ -122,7 +122,8 @@ pub(super) async fn run(
                 format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            // Stop here, since the cluster does not blame a version for a key that was already failing.
+            // Try no other key. The new version may have damaged this one, and the cluster would not blame
+            // the version for further failures of a key that is already failing.
             Restarted::Fails(ended) => format!(
                 "{named} now fails with version {old} too: {}\n\
                  The new version may have changed its data, so no other key got it.",
@@ -181,7 +182,7 @@ async fn failures(
     Ok(backends)
 }
 
-/// Returns a reason to stop if `key`, which was healthy and did not get the version, fails to run or save.
+/// Returns an error message if a healthy `key`, which did not get the new version, now fails to run or save.
 async fn harm(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -258,7 +259,8 @@ async fn verdict(
             Ok(id) => {
                 let backend = client.get_backend(&id).await?;
                 if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
-                    // Terminate one backend of another version. A second means the trial skips this key.
+                    // The backend runs another version, so terminate it. If its replacement does too, the
+                    // trial is skipping this key, so withdraw the trial.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
                         files.wait_for_save(client, &id).await;
