@@ -46,7 +46,7 @@ use holdfast_files::{ClusterAccess, Members};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 
-/// Retry limit while no controller is reachable. Shorter than `--timeout`, since probably none is running.
+/// How long to retry if no controller is reachable. Shorter than `--timeout`, since probably none runs.
 const ALL_UNREACHABLE_MS: u64 = 3_000;
 
 fn main() -> ExitCode {

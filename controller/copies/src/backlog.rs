@@ -34,9 +34,9 @@ struct BacklogEntry {
 }
 
 pub(crate) struct Backlog {
-    /// The index of the last entry that a scan has read.
+    /// The last log index that a scan of the required saves has read.
     pub scanned: u64,
-    /// The applied index at the start of the last scan that reached the end.
+    /// This replica's applied log index at the start of the last complete scan of the required saves.
     reached: u64,
     keys: BTreeMap<KeyConfig, BacklogEntry>,
     queue: BTreeSet<(Instant, KeyConfig)>,
@@ -61,7 +61,7 @@ impl Backlog {
         let new = BacklogEntry { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // Reset `floor`: the new save may supersede the lost one, which then no longer limits progress.
+            // The key's new save may supersede its lost one, so the loss stops holding back progress.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);
@@ -130,7 +130,7 @@ impl Backlog {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Returns the progress, and the log index to resume from after a restart, which is before any lost save.
+    /// Returns the progress, and a log index before any lost save, to resume from after a restart.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

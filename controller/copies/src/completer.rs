@@ -31,7 +31,7 @@ pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<FetchContext>,
-    /// This replica as a store for uploads. The next two fields serve the other [`Purpose`]s.
+    /// This replica as a store for uploads. `catching_up` and `summaries` serve the other [`Purpose`]s.
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -120,7 +120,7 @@ impl Completer {
         }
     }
 
-    /// Protects the saves that this read may belong to from collection, for the duration `hold`.
+    /// Protects the saves that this read may belong to from garbage collection, for the duration `hold`.
     pub fn note_read(&self, folder: &Folder, name: &str, offset: u64, hold: Duration) {
         let Some((key, object)) = key_of(folder).zip(ObjectName::parse(name)) else { return };
         let must_stop = self.work(&key).state.lock().note_read(object, offset, Instant::now(), hold);
@@ -138,7 +138,7 @@ impl Completer {
         }
     }
 
-    /// Fetches the save's objects that this replica lacks. Existing objects' names may not be durable yet.
+    /// Fetches the save's objects that this replica lacks. Does not sync the names of those it already has.
     async fn gather(
         &self,
         key: &KeyConfig,
@@ -160,7 +160,7 @@ impl Completer {
         }
         let source = Source { store: &others.into_store(), is_verified: false, objects_at_once: 1 };
         let target = if given.is_some() { &self.store } else { &self.catching_up };
-        // Box this large future, which would otherwise be copied with that of every small save.
+        // Box this large future. Unboxed, it would enlarge the future that is copied for every small save.
         Ok(Box::pin(target.key(&key.namespace, &key.name).complete(save, given, source)).await?)
     }
 
@@ -183,7 +183,7 @@ impl Completer {
             if let Some(completed) = state.summary(*save) {
                 return Ok(completed);
             }
-            // Writing a manifest syncs its folder, but a crash can leave an existing one unsynced.
+            // Writing a manifest syncs its folder, but a manifest found after a crash may still be unsynced.
             state.is_whole(*save) || (given.is_some() && state.has_whole_save())
         };
         let completed = self.gather(key, &completing, given, others).await?;
@@ -197,7 +197,7 @@ impl Completer {
         Ok(completed)
     }
 
-    /// Completes a save, and returns this directory's id once it could restore the save alone.
+    /// Fetches a save's missing objects. Returns this replica's directory id once it has the whole save.
     pub async fn confirm(
         self: &Arc<Self>,
         key: KeyConfig,
@@ -228,8 +228,8 @@ impl Completer {
         timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
 
-    /// Completes a committed save, then the earlier kept and protected saves that other replicas have.
-    /// Returns any deletion among them that this replica missed because the key was reused first.
+    /// Fetches a committed save, then the key's earlier retained saves that other replicas have. If one of
+    /// those is a deletion that this replica missed because the key was reused first, returns it.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
         let opened = self.own.opened.subscribe();
@@ -277,9 +277,9 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// Returns which replicas must lack a checkpoint or undo save for it to count as missing: all, since only
-    /// one may have it. For an earlier epoch's save, a majority suffices after one full search, because a
-    /// restored cluster's records can name saves that are lost.
+    /// Returns how many replicas must lack a checkpoint or undo save for it to count as missing. Normally all
+    /// must, since a single one may have it. For a save from an earlier epoch, a majority suffices after one
+    /// full search, because a restored cluster's records can name saves that are lost.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
@@ -289,8 +289,8 @@ impl Completer {
         }
     }
 
-    /// Begins a garbage collection of saves before `anchor`, blocking the key's new saves for up to `wait`
-    /// until those in progress end. Without an `anchor`, it ignores readers.
+    /// Begins a garbage collection of the saves before `anchor`. Waits up to `wait` for the key's saves in
+    /// progress, and blocks new ones meanwhile. Saves that are being read are spared only with an `anchor`.
     pub async fn begin_collection(
         &self,
         key: &KeyConfig,

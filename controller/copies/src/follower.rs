@@ -20,7 +20,7 @@ const KEYS_AT_ONCE: usize = 4;
 /// Limits the backlog, and so the memory of a replica that is far behind.
 const LACKING_KEYS_MAX: u64 = 200_000;
 
-/// Catches up for as long as the directory is open. `to_verify` delivers keys that may be incomplete.
+/// Fetches missing saves while the replica's directory is open. `to_verify` delivers keys to check again.
 pub(crate) async fn follow(
     completer: &Completer,
     collector: &Collector,
@@ -101,7 +101,8 @@ async fn catch_up(
         Some(save) => completer.catch_up(&key, save).await,
         None => Ok(None),
     };
-    // Report a loss only if the log is unchanged: the save may have been collected, or a directory replaced.
+    // Report a missing save as lost only if the Raft state is unchanged. Otherwise the save may have been
+    // garbage-collected, or a replica's directory replaced.
     if matches!(outcome, Err(ReplicaError::Missing(_)))
         && (raft.catch_up().await.is_err() || read().as_ref() != Ok(&before))
     {

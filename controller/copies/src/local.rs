@@ -32,11 +32,11 @@ const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a client's read protects its save from collection. A replica's read does so for less time,
-/// because a lagging replica reads most saves of a busy key.
+/// How long a client's read protects its save from garbage collection. A replica's read does so for less
+/// time, because a lagging replica reads most saves of a busy key.
 const CLIENT_HOLD: Duration = Duration::from_secs(60);
 const REPLICA_HOLD: Duration = Duration::from_secs(15);
-/// How often a write that a full replica refused is retried after a collection.
+/// How often a write that a full replica refused is retried, each time after a garbage collection.
 const FULL_RETRIES: usize = 2;
 
 #[derive(Debug, Clone)]
@@ -46,7 +46,7 @@ pub struct ReplicaSettings {
     pub last_opened: PathBuf,
     /// The minimum space that the replica leaves free on its file system.
     pub reserve_bytes_min: u64,
-    /// How long daily and displaced saves are kept.
+    /// How long a key's daily saves are kept, and the saves that a restore, import or resume has replaced.
     pub keep_ms: u64,
     pub scrub_every_ms: u64,
 }
@@ -92,7 +92,8 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Wait until the log records this directory, and so every save that its predecessor confirmed.
+            // Wait until this directory's registration is applied. All saves that the member's previous
+            // directory confirmed are then applied too.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }
@@ -118,7 +119,7 @@ impl LocalReplica {
         self.collector.note_client_read(folder, name, offset);
     }
 
-    /// Starts a check of all objects that an operator requested, and returns once the marker file records it.
+    /// Starts an operator's check of all stored objects. Returns once the marker file records the start.
     async fn begin_verification(&self) {
         let state = &self.own.state;
         state.lock().marker.is_verifying = true;
@@ -133,7 +134,8 @@ impl LocalReplica {
         }
     }
 
-    /// Retries a request if the replica is full. Waits outside the request, which blocks garbage collection.
+    /// Retries a request if the replica is full. The wait for garbage collection happens between the
+    /// attempts, because a request in progress blocks the collection.
     async fn handle_retrying_full(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let mut retries = 0..FULL_RETRIES;
         loop {

@@ -69,7 +69,7 @@ impl DirectoryFacts {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
 
-    /// Returns true if an earlier directory may have confirmed saves, even some that are not applied yet.
+    /// Returns true if this member's earlier directory may have confirmed saves, even ones not applied yet.
     fn has_had_replica(&self) -> bool {
         self.owns_store && (self.in_use.is_some() || self.last.is_some())
     }
@@ -87,7 +87,7 @@ impl DirectoryFacts {
             marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
-                // Take a new id: the original may still exist, and must not be mistaken for this directory.
+                // Take a new id: the original directory may still exist, and must not pass for this one.
                 marker.id = new.id;
                 replaces = true;
                 marker.start_over();
@@ -101,9 +101,9 @@ impl DirectoryFacts {
     }
 }
 
-/// Returns true if enough voters, the `witnesses`, have recorded `member`'s new directory for it to confirm
-/// saves. The old directory and the other voters must not form a majority, or a restored cluster could trust
-/// them and miss those saves. A single voter needs no witness.
+/// Returns true if enough voters, the `witnesses`, have recorded `member`'s new directory, so that it may
+/// confirm saves. The old directory and the voters that are not witnesses must not form a majority, or a
+/// restored cluster could trust them and miss those saves. A single voter needs no witness.
 pub(crate) fn is_announced(sets: &[Vec<u64>], member: u64, witnesses: &[u64]) -> bool {
     let unaware = |set: &[u64]| set.iter().filter(|it| **it == member || !witnesses.contains(it)).count();
     sets.iter().all(|set| !set.contains(&member) || set.len() == 1 || 2 * unaware(set) <= set.len())

@@ -19,7 +19,6 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of small requests in flight to one member.
 pub(crate) const SMALL_REQUESTS_MAX: usize = 128;
 const BULK_REQUESTS_MAX: usize = 2;
 /// How long a replica works on a request. The caller disconnects after a further [`REPLY_MARGIN`].

@@ -96,12 +96,12 @@ impl<'a> OrderAttempt<'a> {
             Err(_) => RenewalAdvice::Unavailable,
         };
         let validity_ms = issued.validity.not_before_ms..issued.validity.not_after_ms;
-        // Store the plan even if its window has begun, so that it survives a failed order.
+        // Store the renewal plan even if renewal is already due, so that the plan survives a failed order.
         Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
     }
 
-    /// Runs the DNS precheck, and returns any address of the name at which no proxy responds. Fails in that
-    /// case if the hourly limit on failed orders allows only one more, to keep it until DNS is fixed.
+    /// Runs the DNS precheck, and returns any address of the name at which no proxy responds. If there is one
+    /// and the hourly limit allows only one more failed order, fails instead, to avoid wasting that order.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
         let failed = self.failed_orders;
@@ -209,7 +209,7 @@ fn dead(name: &str, address: IpAddr) -> String {
     )
 }
 
-/// Returns the host of connect URLs under `wildcard`, if in `names`. It may be of a former domain.
+/// Returns the host of connect URLs under the domain of `wildcard`, even a former one, if `names` has it.
 fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
     names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
 }

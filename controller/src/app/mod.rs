@@ -59,7 +59,7 @@ const ALARM_CHANGES_MAX: usize = 64;
 const LOG_READERS_MAX: usize = 4;
 /// Maximum concurrent history requests per client. Each reads a store or scans all keys' events.
 const HISTORY_READERS_MAX: usize = 16;
-/// Maximum key watches per client that include lease renewals, up to tens of thousands a second each.
+/// Maximum key watches per client that include lease renewals. Each can carry tens of thousands a second.
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// Timeout of a linearizable read, after which it fails with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ pub struct AppState {
     pub proposals: Proposals,
     /// The built-in store for files.
     pub copies: Arc<BuiltInStore>,
-    /// This controller's task that claims the built-in store for the cluster. Kept until a request polls it.
+    /// This controller's latest task to claim the built-in store for the cluster, which requests poll.
     pub take_over: Mutex<Option<TakeOverTask<()>>>,
     pub take_over_plan: Mutex<Option<TakeOverTask<holdfast_api::files_copies::TakeOverPlan>>>,
     /// Cache of the drones that can accept a backend.
@@ -127,7 +127,6 @@ pub struct AppState {
 #[derive(Clone)]
 pub struct TakeOverTask<T> {
     pub handle: tokio::task::AbortHandle,
-    /// Human-readable progress message.
     pub progress: Arc<Mutex<String>>,
     pub result: Shared<BoxFuture<'static, Result<T, Failure>>>,
 }
@@ -333,7 +332,7 @@ impl App {
         }
     }
 
-    /// Reads linearizably after a write. Fails with `OutcomeUnknown`, since `NoLeader` means "not done".
+    /// Reads linearizably after a write. Fails with `OutcomeUnknown`, as `NoLeader` would deny the write.
     pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
         let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
         self.read(Consistency::Linearizable).await.map_err(unknown)

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 const POLL: Duration = Duration::from_millis(100);
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Waits until a brief outage of the key's files may be over, or until `deadline`.
+/// Waits until the key's files, which are briefly unavailable, may be available again, or until `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());

@@ -34,14 +34,14 @@ const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
 /// Number of drones sampled at random for a placement. All are scanned only if too few of these suit.
 const SAMPLE_DRONES: usize = 16;
-/// Maximum kept keys per template that get room reserved. Bounds the cost of reading the drone list.
+/// Maximum kept-running keys per template that get capacity reserved. Bounds the cost of listing drones.
 const RESERVED_PER_TEMPLATE_MAX: usize = 4096;
 
 /// The drones with a recent heartbeat, by (cluster, pool).
 #[derive(Debug, Clone, Default)]
 pub struct DroneList {
     pools: HashMap<(String, String), Pool>,
-    /// The requirements on a drone for the default ttl. `None` before the cluster is formed.
+    /// What a drone must satisfy to take a key with the default ttl. `None` before the cluster is formed.
     demand: Option<Demand>,
     /// Cluster time at which the list was read.
     now_ms: u64,
@@ -56,7 +56,7 @@ struct Pool {
     by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
     /// Drones that are full, draining or stopping, or have a wrong clock.
     closed: Vec<DroneRecord>,
-    /// Room reserved for kept keys, by drone id.
+    /// Capacity reserved for kept-running keys that are down, by drone id.
     reserved: HashMap<i32, Reserved>,
 }
 
@@ -82,7 +82,6 @@ pub struct SuitableDrones<'a> {
 
 /// Tells which drones are silent or disconnected right now, which the cached drone list may not show.
 pub struct DronePresence<F> {
-    /// The current cluster time.
     pub now_ms: u64,
     /// Returns whether the drone with this id has closed its socket.
     pub has_closed: F,
@@ -117,7 +116,7 @@ pub struct WantedStart<'a> {
     pub launch: &'a Launch,
     pub own_ttl_ms: Option<u64>,
     pub is_kept: bool,
-    /// Whether the start may wait briefly for its key's files to be saved, so as to leave a crowded drone.
+    /// Whether the start may wait briefly for a save of the key's files, so as to leave a crowded drone.
     pub may_wait: bool,
 }
 
@@ -259,7 +258,7 @@ impl DroneList {
                 drones.filter(|drone| !template.launch.needs_isolation() || drone.record.isolates_backends());
             let code_store = view.code_store(&template.launch)?;
             let drones = drones.filter(|drone| drone.record.can_fetch_code(code_store.as_deref()));
-            // Reserve nothing on a drone with a problem, since the keys would not be placed there.
+            // Reserve no capacity on a drone with a problem, since kept-running keys would not go there.
             let drones = drones.filter(|drone| drone.record.scheduling().condition.problem.is_none());
             let drones =
                 drones.filter(|drone| files.is_none() || drone.record.scheduling().condition.files.is_some());
@@ -282,7 +281,7 @@ impl DroneList {
 }
 
 impl<'a> SuitableDrones<'a> {
-    /// Ranks the drones by `need`. Unless `is_kept`, room reserved for kept keys is off limits.
+    /// Ranks the drones by `need`. Only a kept-running key (`is_kept`) may use the reserved capacity.
     #[must_use]
     pub fn needing(self, need: &'a Need, is_kept: bool) -> Self {
         Self { need: Some(need), is_kept, ..self }
@@ -292,7 +291,7 @@ impl<'a> SuitableDrones<'a> {
         self.list.pools.get(&(cluster.to_owned(), pool.to_owned()))
     }
 
-    /// Returns the smallest indexed list that contains all suitable drones of `cluster` and `pool`.
+    /// Returns a superset of the suitable drones of `cluster` and `pool`: those with the rarest label.
     fn among(&self, cluster: &str, pool: &str) -> &'a [Arc<ListedDrone>] {
         let Some(pool) = self.pool(cluster, pool) else { return &[] };
         let with = |(name, value): (&String, &String)| {

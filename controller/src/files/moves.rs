@@ -1,4 +1,4 @@
-//! Switches keys' records to another store, to which the operator's command line has copied their saves.
+//! Switches keys' records to another store, after the `holdfast` command has copied their saves there.
 
 use super::confirmed;
 use super::status::not_owned;

@@ -42,7 +42,7 @@ pub async fn undo_trials(app: App) {
     }
 }
 
-/// Returns a page of due rollbacks, the drones with a store, and the start of the next page.
+/// Returns a page of due rollbacks, the drones that have a store for files, and the next page's cursor.
 fn read_due(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     start: &[u8],
@@ -54,7 +54,7 @@ fn read_due(
 
 async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     let DueUndo { key, save, store, .. } = undo;
-    // Skip without a delay if the store has no drone yet. A later poll retries.
+    // Return without the retry delay if no drone uses the key's store yet. A later poll tries again.
     if !drones.iter().any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store)) {
         return;
     }

@@ -79,7 +79,7 @@ impl<R: ReadState> Survey<'_, R> {
     }
 }
 
-/// Returns true if `member` runs on `machine`. Also checks the role, since a machine picks its own address.
+/// Returns true if `member` runs on `machine`. Also checks the role, since a machine can claim any address.
 pub fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
     let own = machine.address.parse::<IpAddr>().map(|address| SocketAddr::new(address, PEER_PORT));
     machine.roles.contains(&MachineRole::Controller)

@@ -51,7 +51,6 @@ pub fn started_from(backend: &BackendRecord) -> StartedFrom {
     StartedFrom { template, template_version }
 }
 
-/// The response to a request that reports only whether anything changed.
 pub type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
 /// Proposes a command whose outcome is whether anything changed.

@@ -34,7 +34,7 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    /// Starts the batching tasks. Entries need no bound, since a session has few commands in flight.
+    /// Starts the batching tasks. Log entries in flight need no limit, since each session has few commands.
     pub fn start(proposer: &Proposer, tasks: Tasks<'_>) -> Self {
         let lanes = [(); 3].map(|()| proposer.clone()).map(|proposer| {
             collector::start(tasks, usize::MAX, move |pending| propose_entry(proposer.clone(), pending))

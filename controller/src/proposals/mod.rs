@@ -122,7 +122,7 @@ struct LeaderContact {
     failing: Option<(Instant, Instant)>,
     /// The applied index when a proposal last failed while this replica was the leader.
     applied_as_leader: u64,
-    /// The highest log index in any response.
+    /// The highest log index that the leader has reported for any proposal.
     newest: u64,
     /// A log index from a response that may not be applied here yet, and when it was seen.
     missing: Option<(u64, Instant)>,
@@ -134,8 +134,8 @@ impl LeaderContact {
         self.failing = Some((first, now));
     }
 
-    /// Records a failure on the leader. Progress resets the timer, since making the drones of a merely slow
-    /// leader reconnect would only add load.
+    /// Records a failed proposal while this replica leads. If entries were applied since the last failure,
+    /// the failure timer restarts: making the drones of a merely slow leader reconnect would only add load.
     fn failed_as_leader(&mut self, applied: u64, now: Instant) {
         if std::mem::replace(&mut self.applied_as_leader, applied) < applied {
             self.failing = None;
@@ -143,7 +143,6 @@ impl LeaderContact {
         self.failed(now);
     }
 
-    /// Records that the leader has applied `index`.
     fn answered(&mut self, index: u64, now: Instant) {
         self.failing = None;
         self.newest = self.newest.max(index);
@@ -153,7 +152,7 @@ impl LeaderContact {
     /// Returns how long this replica, now at index `applied`, has lacked an entry seen in a response.
     fn behind_for(&mut self, applied: u64, now: Instant) -> Duration {
         if self.missing.is_some_and(|(index, _)| index <= applied) {
-            // Restart the timer for the newest index, since the time of its response is not kept.
+            // Time the lag behind the newest index from now, since its arrival time is not kept.
             self.missing = (self.newest > applied).then_some((self.newest, now));
         }
         self.missing.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))

@@ -17,7 +17,8 @@ const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// Later heartbeats wait `renew_ms` divided by this to be batched, which shortens a backend's first lease.
+/// Heartbeats after a session's first wait up to `renew_ms` divided by this to be batched. The wait is short
+/// because it comes out of a backend's first lease.
 const WAITS_PER_RENEW: u64 = 100;
 /// Longest batching delay of a heartbeat. A drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);

@@ -69,7 +69,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Derives the limits from the process's open-file limit, less the replica's reserve.
+    /// Derives the limits from the process's open-file limit, less the files reserved for the Raft replica.
     pub fn of_process() -> Self {
         let limit = holdfast_raft_store::open_files::limit();
         let left = limit.saturating_sub(holdfast_raft_store::open_files::reserve(limit));

@@ -11,7 +11,6 @@ use holdfast_types::PendingRequests;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// The notice that replaces lines dropped for a slow reader.
 const SKIPPED: &str = "[holdfast: lines were dropped here, because they were not read in time]";
 
 /// A session's log readers, by request id.

@@ -1,7 +1,7 @@
 //! The drone's renewals of its keys.
 //!
-//! Plane's drones renew each key separately, so all waiting requests are batched into one entry. Each gets
-//! its own response, with deadlines from its own `local_time` (invariant 2 of the session).
+//! Drones of the Plane project renew each key separately, so all waiting requests are batched into one entry.
+//! Each request gets its own response, with deadlines from its own `local_time` (invariant 2 of the session).
 //!
 //! A drone retries if the response is late. An overloaded cluster that renewed for each retry would never
 //! catch up, so the response to the first request also serves its retries.
@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
 /// A request counts as a retry if its key has been pending this long. Drones retry after 0.3 to 2 s.
 const REPETITION_AFTER: Duration = Duration::from_millis(250);
-/// Maximum keys per part of a response, about 16 KiB. A socket keeps the memory of its largest message.
+/// Maximum keys per part of a response, about 16 KiB. Small, since a socket's buffer never shrinks.
 const KEYS_PER_PART_MAX: usize = 128;
 pub const IN_FLIGHT_MAX: usize = 4;
 
@@ -40,7 +40,7 @@ pub struct Request {
     /// The drone's clock when it sent the request.
     local_time_ms: i64,
     received: Instant,
-    /// Whether the request has Plane's single-key form.
+    /// Whether the request names a single key, as those from drones of the Plane project do.
     single: bool,
     keys: Vec<RenewKey>,
 }
@@ -61,7 +61,6 @@ impl Request {
     }
 }
 
-/// A session's queue of renewal requests.
 #[derive(Debug, Default)]
 pub struct Renewals {
     requests: VecDeque<Request>,
@@ -130,7 +129,7 @@ impl Renewals {
         Some(propose(drone.app.clone(), drone.id, self.take(), drone.lease))
     }
 
-    /// Takes whole requests for one proposal, in order, at least one.
+    /// Dequeues the oldest requests that fit into one proposal, at least one. No request is split.
     fn take(&mut self) -> Vec<Request> {
         let (mut taken, mut keys) = (Vec::new(), 0);
         while let Some(request) = self
@@ -200,7 +199,7 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
     requests.iter().flat_map(|request| &request.keys)
 }
 
-/// Plans how to renew the [`keys`] of `requests`: by name for Plane's single-key form, or else as a set.
+/// Plans how to renew the [`keys`] of `requests`: as a set, or one by one if any is a single-key request.
 pub fn plan(
     view: &View<impl ReadState>,
     drone_id: i32,

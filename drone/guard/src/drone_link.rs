@@ -37,10 +37,10 @@ pub const OUTCOME: &str = "outcome";
 /// The limit on the reports kept for later drones. No backend produces this many.
 pub const REPORTS_MAX: usize = 32;
 
-/// The reports so far and their destination. This is global, since a process guards one backend.
+/// The guard's reports so far, and where they are sent. This is global, since a process guards one backend.
 struct ReportLog {
     reports: Vec<String>,
-    /// The connection to the current drone, unless that is the drone on stdin.
+    /// The socket of a restarted drone. `None` while reports go to the first drone, on stdout.
     drone: Option<UnixStream>,
     dir: Option<PathBuf>,
 }
@@ -108,7 +108,7 @@ pub fn socket_path(dir: &File) -> PathBuf {
     path_in(dir, SOCKET)
 }
 
-/// Like [`socket_path`], for any name in the directory.
+/// Returns a short path to `name` through the descriptor `dir`, which must stay open meanwhile.
 pub fn path_in(dir: &File, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
@@ -187,14 +187,14 @@ impl Input {
         })
     }
 
-    /// Records the lease length from the first update, for good. Returns the update, clamped to that length.
+    /// Records the lease length, which only the first update sets. Returns the update, clamped to it.
     pub(super) fn armed(&mut self, update: Update) -> Update {
         self.expiry_ms = update.expiry_ms.unwrap_or(EXPIRY_MS_MAX).min(EXPIRY_MS_MAX);
         self.owes_answer = update.acknowledge;
         update.within(self.expiry_ms, boot_ms())
     }
 
-    /// Sends [`Report::Holds`] if an update asked for it. The updates must have taken effect.
+    /// Sends [`Report::Holds`] if an update asked for it. Call this only after applying the updates.
     pub(super) fn acknowledge(&mut self, hard_boot_ms: i64) {
         if std::mem::take(&mut self.owes_answer)
             && let Some(line) = line(&Report::Holds { hard_boot_ms })
@@ -203,7 +203,7 @@ impl Input {
         }
     }
 
-    /// Waits for the first line. Returns `None` if the drone disconnects first.
+    /// Waits for the drone's first line on stdin. Returns `None` if the drone disconnects first.
     pub(super) fn first_line(&mut self) -> Option<Vec<u8>> {
         loop {
             if let Some(line) = self.stdin.take() {
@@ -216,7 +216,8 @@ impl Input {
         }
     }
 
-    /// Listens for restarted drones. If that fails the guard still works, but such a drone ends the backend.
+    /// Listens for a restarted drone. If that fails, the guard still works, but a restarted drone cannot
+    /// reconnect and so ends the backend.
     pub(super) fn listen(&mut self, backend: &str, arm: &Arm) {
         let Some(dir) = arm.log.as_deref().and_then(Path::parent) else { return };
         told().dir = Some(dir.to_owned());
@@ -239,11 +240,11 @@ impl Input {
         }
     }
 
-    /// Returns the updates received since the last call, and accepts later drones. Does not block.
+    /// Returns the drone's updates since the last call, and lets a restarted drone connect. Does not block.
     pub(super) fn updates(&mut self) -> Vec<Update> {
         let mut updates = self.read_updates();
         while let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
-            // Drain the previous drone's updates first, so that the greeting includes them.
+            // Read the old connection's updates first, so that the `Hello` on the new one reflects them.
             updates.extend(self.read_updates());
             if let Err(e) = self.accept_drone(stream) {
                 log_line(&format!("a later drone could not be greeted: {e}"));
@@ -252,7 +253,6 @@ impl Input {
         updates
     }
 
-    /// Reads the pending updates from the current drone.
     fn read_updates(&mut self) -> Vec<Update> {
         let mut lines = Vec::new();
         while !self.stdin_ended && processes::is_readable(libc::STDIN_FILENO) {

@@ -69,7 +69,7 @@ impl Freezer {
         }
     }
 
-    /// Returns true if any process may have a direct write in flight. Stops no process.
+    /// Returns true if any process may have an `O_DIRECT` write in flight. Stops no process.
     pub(crate) fn may_write_directly(&self) -> io::Result<bool> {
         for pid in self.members()? {
             if let Some((task, maps)) = mappings(pid)?
@@ -81,8 +81,8 @@ impl Freezer {
         Ok(false)
     }
 
-    /// Returns the inode numbers of all shared file mappings. Stops no process, so it can miss a mapping that
-    /// is moved meanwhile. A mapping cannot move during a page fault.
+    /// Returns the inode numbers of all shared file mappings. The processes keep running, so a mapping that
+    /// is moved meanwhile can be missed, but not one that is in a page fault, which keeps it from moving.
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
         // List twice, since one listing can miss a process whose parent exits meanwhile. A process that is
         // forked meanwhile does not matter, since its first write to each page faults.
@@ -110,7 +110,7 @@ impl Freezer {
         Ok(())
     }
 
-    /// Stops all processes, after any write in progress. `writes` gets the writes that are cut short.
+    /// Stops all processes, after any write in progress. Writes that this cuts short are added to `writes`.
     pub(crate) fn freeze<'a>(
         &'a self,
         until: Instant,
@@ -195,7 +195,6 @@ fn cgroup_threads(top: &Path) -> io::Result<Vec<i32>> {
     Ok(threads)
 }
 
-/// Keeps only the first listed thread of each process.
 fn one_thread_per_process(listed: &[i32]) -> io::Result<Vec<i32>> {
     let mut members = Vec::new();
     let mut seen = HashSet::new();
@@ -276,15 +275,14 @@ enum Sigstop {
     NotSent,
 }
 
-/// Returns true if all threads of `pid` are stopped or have ended.
 fn is_stopped(pid: i32, sigstop: Sigstop) -> io::Result<bool> {
     threads(pid)?
         .into_iter()
         .try_fold(true, |all, thread| Ok(all && is_thread_stopped(pid, thread, sigstop)?))
 }
 
-/// Returns true if a thread is stopped or dead. A thread in `vfork` counts once SIGSTOP is sent: it cannot
-/// stop until its child execs, but then stops before it does anything.
+/// Returns true if a thread is stopped or dead. A thread in `vfork` counts as stopped once SIGSTOP is sent.
+/// It cannot stop until its child execs, but it then stops before it does anything.
 fn is_thread_stopped(pid: i32, thread: i32, sigstop: Sigstop) -> io::Result<bool> {
     let read = |file: &str| processes::read(pid, &format!("task/{thread}/{file}"));
     Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {

@@ -16,7 +16,7 @@ use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 
-/// The parent cgroup of all backends. systemd cannot disable a cgroup controller while this uses it.
+/// The parent cgroup of all backends. systemd cannot disable a cgroup controller that this cgroup uses.
 const SHARED_PARENT: &str = "holdfast-backends";
 /// The cgroup in which systemd runs a delegated unit's `ExecReload=`. Beside a threaded cgroup it must be
 /// threaded too, but systemd removes it at each restart if it is empty. With the backends inside, it stays
@@ -53,7 +53,7 @@ pub(crate) struct Hierarchies {
 }
 
 impl Hierarchies {
-    /// Reads both files, treating an unreadable file as empty.
+    /// Reads this process's cgroups and mounts from `/proc`, treating an unreadable file as empty.
     pub(crate) fn read() -> Self {
         let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
         Self { groups: read("/proc/self/cgroup"), mounts: read("/proc/self/mountinfo") }
@@ -100,7 +100,6 @@ pub(crate) struct Hierarchy {
 }
 
 impl Hierarchy {
-    /// Iterates over this process's cgroup and its ancestors.
     pub(crate) fn own_and_ancestors(&self) -> impl Iterator<Item = &Path> {
         self.own.ancestors().take_while(|dir| dir.starts_with(&self.mount))
     }
@@ -140,7 +139,7 @@ impl Hierarchy {
         if !(1..CREATE_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&dir).is_ok()) {
             fs::create_dir_all(&dir).map_err(at(&dir))?;
         }
-        // Prefer moving a thread: moving a process takes a global lock and an RCU grace period.
+        // Prefer the file that moves a thread: moving a process takes a global lock and an RCU grace period.
         let entrance = if is_freezer && self.own.join("cgroup.type").exists() {
             "cgroup.procs"
         } else if is_freezer {
@@ -177,8 +176,8 @@ impl Hierarchy {
         if enabled.split_ascii_whitespace().any(|name| name == self.controller.name()) {
             return Ok(());
         }
-        // Refuse if `dir` has processes. For `cpu` and `pids` the kernel would accept, but make all
-        // non-threaded children unusable. Only the root cgroup, which has no type, is exempt.
+        // Refuse if `dir` has processes. The kernel would still enable `cpu` and `pids`, but that makes all
+        // non-threaded children unusable. Only the root cgroup, which has no `cgroup.type`, is exempt.
         if !is_threaded && dir.join("cgroup.type").exists() && !fs::read(dir.join("cgroup.procs"))?.is_empty()
         {
             let problem = "it has processes: start them, and the drone, in a group below it";

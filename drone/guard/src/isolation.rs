@@ -40,7 +40,7 @@ const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 pub(super) struct Isolation {
     data_dir: CString,
     work: VisibleDir,
-    /// The directory of all backends' mounts, to hide. `None` if there is none, or the data directory has it.
+    /// The parent of all backends' mounts, which gets hidden. `None` if absent or inside the data directory.
     mount_base: Option<CString>,
     mount: Option<VisibleDir>,
     socket_dir: Option<VisibleDir>,
@@ -89,7 +89,7 @@ impl VisibleDir {
         })
     }
 
-    /// Mounts the clone `tree` at its path, once the original is hidden.
+    /// Mounts `tree`, the clone from [`Self::detach`], at this directory's path. Hide the original first.
     fn attach(&self, tree: libc::c_long) -> io::Result<()> {
         let mut target = c"";
         for path in &self.paths {
@@ -144,7 +144,7 @@ impl Isolation {
         Ok(Self { code: Some(shown), ..self })
     }
 
-    /// Mounts in a new mount namespace, and drops the right to undo the mounts. Async-signal-safe.
+    /// Sets up the backend's mounts in a new namespace, and drops the right to undo them. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
         unshare_mounts()?;
         mount_proc()?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// One percent of a cgroup's default CPU period (100 ms), in microseconds.
 const CPU_PERCENT_US: u64 = 1_000;
-/// The backends' combined share of the processes and threads that the drone can have.
+/// The percentage of the drone's limit on processes and threads that all backends together may use.
 const TASKS_PERCENT: u64 = 75;
 /// The default limit on an isolated backend's processes and threads.
 pub const ISOLATED_PROCESSES_DEFAULT: u64 = 4_096;
@@ -57,7 +57,7 @@ pub(crate) struct BackendGroups {
 }
 
 impl BackendGroups {
-    /// Moves this single-threaded process into its cgroups, skipping optional ones. Async-signal-safe.
+    /// Moves this single-threaded process into its cgroups. Only a required one can fail. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
         precedence::raise_oom_score();
         for entrance in &self.entrances {
@@ -159,8 +159,8 @@ impl ResourceLimits {
         Ok(entrance)
     }
 
-    /// Returns a cgroup for the command of `holdfast run` if the caller's v1 cgroup has no real-time budget.
-    /// The guard then cannot [outweigh](precedence::outweigh_command) the command by its priority.
+    /// Returns a CPU cgroup for the command of `holdfast run` if the caller's v1 cgroup has no real-time
+    /// budget, which the guard needs to [get priority](precedence::outweigh_command) over the command.
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
         let budget = number(hierarchy.own_and_ancestors().next()?.join("cpu.rt_runtime_us"));

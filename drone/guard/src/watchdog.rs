@@ -69,7 +69,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
             return Ok(());
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
-            // Lock the watchdog's pages (shared with the guard): no kernel timer kills in its place.
+            // Lock the watchdog in memory: no kernel timer kills the backend if paging delays it.
             precedence::lock_memory();
         }
     }
@@ -85,7 +85,7 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
     let remains = Leftovers::new(&target.id, Some(target.permit.clone())).with_seen(init.is_some());
     loop {
         Hunt::run(|| remains.look());
-        // Only the engine can end a running container whose processes are invisible here.
+        // If the container runs but its processes are invisible from here, only the engine can end it.
         if remains.were_seen() || !says_running(target) {
             return;
         }

@@ -20,7 +20,8 @@ const DEFAULT_RANGES: [Ipv4Net; 2] = [
 ];
 const DEFAULT_PREFIX_LENGTH: u8 = 17;
 const PREFIX_LENGTHS: RangeInclusive<u8> = 16..=24;
-/// Routes with a shorter prefix are ignored as parts of a default route, such as a VPN's `128.0.0.0/1`.
+/// When checking a subnet for conflicts, routes with a shorter prefix are ignored. They are parts of a
+/// default route, such as a VPN's `128.0.0.0/1`.
 const USED_PREFIX_LENGTH_MIN: u8 = 8;
 const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd68, 0x6f6c, 0x6466, 0, 0, 0, 0, 0);
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct KnownAddresses {
     own: BTreeSet<IpAddr>,
-    /// The cluster's addresses. Until a controller sends them, the previous drone's stay in the rules.
+    /// The cluster's addresses. Until a controller sends them, the rules keep those from before the restart.
     cluster: Option<ClusterAddresses>,
     /// Whether these addresses have been loaded into the router namespace's nftables sets.
     are_applied: bool,

@@ -38,7 +38,7 @@ pub enum Reach {
     Container,
     /// The backend runs as the drone's user.
     OwnUser,
-    /// The backend runs as another user, and sees the data directory as its guard has rebuilt it.
+    /// The backend runs as another user, and sees only its own parts of the data directory.
     IsolatedUser,
     /// The backend runs as another user, which cannot enter the data directory.
     OtherUser,
@@ -98,7 +98,7 @@ pub(super) fn bind(backend_dir: &Path) -> io::Result<UnixListener> {
 pub fn remove(backend_dir: &Path) {
     if let Ok(dir) = open_socket_dir(backend_dir) {
         let _ = fs::remove_file(path_in(&dir, SOCKET_NAME));
-        // A backend with the drone's user may have added files there. `remove_tree` follows no links.
+        // A backend that runs as the drone's user may have added files there. `remove_tree` follows no links.
         let _ = outside_dir(backend_dir).map(|dir| holdfast_files::remove_tree(&dir));
     }
     let _ = fs::remove_file(backend_dir.join(AWAKE));

@@ -49,7 +49,6 @@ struct Admission {
     further: Arc<Semaphore>,
 }
 
-/// The permits that a connection holds while it is served.
 type Permits = (OwnedSemaphorePermit, Option<SemaphorePermit<'static>>);
 
 impl Admission {

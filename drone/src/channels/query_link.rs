@@ -24,7 +24,7 @@ pub struct QuerySession<R> {
 }
 
 impl<R> QuerySession<R> {
-    /// Sends without blocking. Returns `None` if the session has ended, or is full and about to be replaced.
+    /// Sends without blocking. Returns `None` if the session has ended, or has a full queue and will end.
     pub fn send(&self, message: MessageFromDrone) -> Option<()> {
         self.sender.upgrade()?.try_send(message).ok()
     }
@@ -34,7 +34,6 @@ impl<R> QuerySession<R> {
         *self.fastest_reply.lock()
     }
 
-    /// Like [`QueryLink::query`], but only in this session.
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
@@ -65,7 +64,6 @@ impl<R> QuerySession<R> {
     }
 }
 
-/// Removes a pending query on drop.
 struct PendingGuard<'a, R>(&'a QuerySession<R>, u64);
 
 impl<R> Drop for PendingGuard<'_, R> {
@@ -76,7 +74,6 @@ impl<R> Drop for PendingGuard<'_, R> {
 
 /// Sends one kind of query through whichever session is current.
 pub struct QueryLink<R> {
-    /// The current session, or `None` while the drone has none.
     pub session: watch::Sender<Option<Arc<QuerySession<R>>>>,
     queries_max: usize,
     /// The unanswered queries, numbered across sessions so that a late reply matches no later query.
@@ -97,7 +94,7 @@ impl<R> QueryLink<R> {
             queries: Arc::clone(&self.queries),
             fastest_reply: Mutex::new(Duration::MAX),
         });
-        // Clear the queries under the watch's lock, so that none of the new session is lost.
+        // Clear the queries under the watch's lock, so that no query of the new session is cleared with them.
         self.session.send_modify(|present| {
             if let Some(previous) = std::mem::replace(present, session.map(Arc::new)) {
                 previous.permits.close();
@@ -124,8 +121,8 @@ impl<R> QueryLink<R> {
         }
     }
 
-    /// Sends a query once there is a session with a free slot, and waits for the reply. Returns `None` if the
-    /// session ends first. `permit` is released together with the slot.
+    /// Sends a query once a session is below its limit on unanswered queries, and waits for the reply.
+    /// Returns `None` if the session ends first. `permit` is held for as long as the query is unanswered.
     pub async fn query(
         &self,
         message: impl FnOnce(u64) -> MessageFromDrone,
@@ -134,7 +131,7 @@ impl<R> QueryLink<R> {
         self.present().await?.query(message, permit).await
     }
 
-    /// Like [`Self::query`], for a reply that may never come. Takes no slot, and is cancelled on drop.
+    /// Sends a query whose reply may never come. It is exempt from the query limit, and cancelled on drop.
     pub async fn long_poll(&self, message: impl FnOnce(u64) -> MessageFromDrone) -> Option<R> {
         let session = self.present().await?;
         let (id, reply) = session.start(message, Vec::new());

@@ -76,7 +76,8 @@ impl EventLoop {
             }
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
-                    // The end time is unknown, so the port's cooldown starts now, unless the backend runs.
+                    // The backend's end time is unknown, so the delay before its port is reused starts now,
+                    // unless it still runs.
                     self.ports.start_cooldown(record.address, record.lease);
                 }
                 let is_read = judged.is_some();

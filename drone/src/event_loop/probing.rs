@@ -42,7 +42,7 @@ impl EventLoop {
         });
     }
 
-    /// Polls connections in the background, unless the previous poll is still running.
+    /// Polls the backends' open connections in the background, unless the previous poll is still running.
     pub(super) fn poll_connections(&mut self) {
         if self.is_polling || self.polled.is_empty() {
             return;
@@ -67,7 +67,7 @@ pub(super) async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // Poll the port on this machine, unless a backend with its own network reports another place.
+    // Look for connections at the port on this machine, until a backend with its own network names another.
     let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {
@@ -90,7 +90,7 @@ pub(super) async fn pass_on(
             }
             Observation::ConnectionsAt(at) => target = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
-                // Drop the probe and its connection, which would keep the backend busy.
+                // Drop the readiness probe, whose open connection would make the backend look busy.
                 ready.set(Fuse::terminated());
             }
             _ => {}

@@ -11,7 +11,7 @@ const SLICE_MAX: Duration = Duration::from_millis(20);
 const AUDIT_PAUSE: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Auditor {
-    /// The auditor may use its share of the time that has passed since this moment.
+    /// The audit's time budget accrues from this moment, at 1/[`SHARE`] of the elapsed time.
     since: Instant,
 }
 
@@ -20,7 +20,7 @@ impl Auditor {
         Self { since: now }
     }
 
-    /// Returns how long the audit may run now, or `None` if it has not accrued a minimal slice.
+    /// Returns how long the audit may run now, or `None` if its time budget is still below [`SLICE_MIN`].
     pub(super) fn take_slice(&mut self, now: Instant) -> Option<Duration> {
         let slice = Some(now.saturating_duration_since(self.since) / SHARE).filter(|it| *it >= SLICE_MIN)?;
         self.since = now;

@@ -1,4 +1,4 @@
-//! Stores `files.exclude` beside a working copy, for saves by a later drone. All functions block.
+//! Stores `files.exclude` beside a working copy, for saves after a drone restart. All functions block.
 
 use super::slot::KeySlot;
 use super::working_copies::{read_json, sync_dir};
@@ -19,7 +19,7 @@ pub(super) fn read(slot: &KeySlot) -> io::Result<Exclude> {
     Ok(Exclude::new(&patterns).unwrap_or_default())
 }
 
-/// Stores the patterns durably. Returns true if they replace others, which may have left files unsaved.
+/// Stores the patterns durably. Returns true if they replace others, whose excluded files may be unsaved.
 pub(super) fn replace(dir: &Path, patterns: &[String]) -> io::Result<bool> {
     let path = dir.join(FILE);
     let had_file = path.try_exists()?;

@@ -210,7 +210,7 @@ impl SaverTask {
         SavePlan { tenant, generation, parent, reuses, format, .. }: SavePlan,
     ) -> Result<Option<Save>> {
         let KeyWorker { keeper, permit: KeyPermit { slot, .. } } = &self.worker;
-        // Check a failing store first, so that a futile save costs a test write instead of a backend's pause.
+        // Test a failing store first: a test write is cheaper than pausing the backend for a futile save.
         keeper.health.heal(&tenant).await?;
         // Always recheck a `file:` store's owner: it is cheap, and the directory may have been remounted.
         let age_max =

@@ -121,7 +121,7 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Fail or wait only if no backend may be running, since a delayed renewal would kill it.
+        // Fail or wait for the network only if no backend may be running: delaying its renewal would kill it.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -134,7 +134,7 @@ impl Isolation {
         Ok(Some(isolation))
     }
 
-    /// With isolation off, keeps the network until all `survivors` have ended, and then removes it.
+    /// With isolation off, keeps the network until the backends still using it end, and then removes it.
     fn wind_down(config: NetworkConfig, survivors: Survivors, exiting: CancellationToken) -> Option<Self> {
         if survivors.is_empty() {
             spawn_blocking(move || {

@@ -16,7 +16,7 @@ pub(super) fn run(command: &mut Command) -> io::Result<Output> {
     // SAFETY: the closure makes only system calls between fork and exec.
     unsafe {
         command.pre_exec(|| {
-            // Die with the drone, so that the program cannot overwrite the next drone's rules.
+            // Die with the drone, so that the program cannot overwrite a restarted drone's rules.
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             libc::alarm(RUN_SECONDS_MAX);
             // Close the pipe on which `spawn` waits for the exec. A hung disk can delay the exec forever, and

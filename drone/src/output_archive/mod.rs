@@ -68,7 +68,7 @@ impl OutputArchive {
         fs::rename(dir.join(INCOMING), dir.join(token.to_string()))
     }
 
-    /// Opens the archived output for `token`, positioned after its header, if `scope` includes it.
+    /// Opens the output of the backend with fencing `token`, after its header, if `scope` includes it.
     fn open(
         &self,
         scope: &ArchiveScope,
@@ -106,7 +106,7 @@ impl OutputArchive {
         Ok(lines)
     }
 
-    /// Returns the last `lines` lines of the archived output for `token`.
+    /// Returns the last `lines` lines of archived output of the backend with fencing `token`.
     pub fn read(&self, scope: &ArchiveScope, token: u64, lines: usize) -> io::Result<Vec<u8>> {
         let missing = || io::Error::new(ErrorKind::NotFound, "it is not in the archive");
         let (_, reader) = self.open(scope, token)?.ok_or_else(missing)?;

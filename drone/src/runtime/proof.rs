@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Kills the backend's container, if any, and returns whether anything may be left. Call this once the
-/// guard's log is unlocked. `asks_engine` means that the caller also has the engine remove its containers.
+/// Kills the backend's container, if any, and returns whether any process may be left. Call this once the
+/// guard's log is unlocked. `asks_engine` means that the caller also asks the engine to remove containers.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
     let read_dirs = dirs.clone();
     let id = backend.to_owned();
@@ -23,8 +23,8 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
     let evidence = evidence.inspect_err(|e| warn!(backend, "cannot read the backend's files: {e}"));
     match evidence.unwrap_or_default().proof() {
         Proof::InitExited => {
-            // Wait for the kernel: an init releases the lock just before its namespace is killed, and a scan
-            // cannot see it from another PID namespace or as another user.
+            // The backend's init releases the log's lock just before the kernel kills its PID namespace.
+            // Sleep through that, since a scan from another namespace or user would miss the processes.
             tokio::time::sleep(Duration::from_millis(KILL_MS_MAX)).await;
             Left::Nothing
         }

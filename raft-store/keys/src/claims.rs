@@ -34,8 +34,8 @@ pub fn claim_lock(
     })
 }
 
-/// Frees a key whose token no program has received, and returns whether it freed one. The caller must refuse
-/// later attempts of a withdrawn claim.
+/// Frees a lock whose fencing token no client has received, and returns whether it did. The caller must
+/// refuse later attempts of a withdrawn claim.
 pub fn withdraw(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

@@ -44,7 +44,7 @@ pub struct SweepKey {
     pub token: u64,
 }
 
-/// Renews all members of a [`crate::Round`], except the keys in `leave`.
+/// Renews all keys of a renewal [`crate::Round`], except those in `leave`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewRound {
     pub own_ttl_ms: Option<u64>,

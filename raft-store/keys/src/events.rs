@@ -89,7 +89,7 @@ pub impl<R: ReadState> View<R> {
                 beyond = middle;
             }
         }
-        // Unless `first` is event 0, its predecessor must still be in the buffer to prove there is no gap.
+        // Unless `first` is event 0, the event before it must still be in the ring, to rule out a gap.
         let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))

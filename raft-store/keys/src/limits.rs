@@ -11,13 +11,14 @@ pub const KEY_EVENTS_KEPT_DEFAULT: u32 = 65_536;
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 /// Most keys in a lease page (about 8 KiB with generated ids). Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;
-/// Most bytes of ids in a lease page, which every release rewrites. Only long lock names reach this.
+/// Most bytes of ids in a lease page, since freeing a key rewrites its page. Only long lock names reach this.
 pub const PAGE_ID_BYTES_MAX: usize = 16 * 1024;
 /// Most renewal rounds (one per ttl) of a drone or client. Keys with further ttls are renewed individually.
 pub const ROUNDS_PER_DRONE_MAX: usize = 16;
 /// Most drones and clients whose renewal rounds one expiry sweep examines.
 pub const SWEEP_ROUNDS_MAX: usize = 256;
-/// An expiry sweep stops dissolving renewal rounds after rewriting this many drones' worth of lease pages.
+/// An expiry sweep stops processing expired renewal rounds once it has rewritten all lease pages of this many
+/// drones, or as many pages in total.
 pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most lease pages that one expiry sweep reads.
 pub const SWEEP_PAGES_MAX: usize = 256;

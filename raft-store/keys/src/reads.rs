@@ -31,7 +31,7 @@ pub impl<R: ReadState> View<R> {
             if let Some(expires_at_ms) = PageExpiries::read(self, renewer, id)?.of(id, key.token) {
                 return Ok(Some(KeyRecord { expires_at_ms, ..key }));
             }
-            // The key may have been freed meanwhile. If its page lacks it twice, that is corruption.
+            // The key may have been freed meanwhile. If its lease page lacks it twice, that is corruption.
             if missed.replace(key.token) == Some(key.token) {
                 return Err(damaged(format!("key {name:?} is not in its page")));
             }
@@ -70,7 +70,8 @@ pub impl<R: ReadState> View<R> {
         Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
     }
 
-    /// Returns the keys due at `now_ms` in the expiry index, which omits paged keys. Some may be renewed.
+    /// Returns the keys due at `now_ms` in the expiry index, which omits keys whose expiry is in a lease
+    /// page. Some may have been renewed since they were indexed.
     fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
         let rows = self.0.scan(Table::KeyExpiry, &[], Some(&row_keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
@@ -114,7 +115,7 @@ pub impl<R: ReadState> View<R> {
         for (key, value) in &rows {
             let (ns, name) = row_keys::split_pair(key).ok_or_else(|| damaged("a key's name is not UTF-8"))?;
             let is_match = name.starts_with(prefix);
-            // Within a namespace, no match follows a name that does not match.
+            // Names are sorted, so within one namespace the first name without the prefix ends the search.
             if (is_match && found.len() == limit) || (!is_match && namespace.is_some()) {
                 has_more = is_match;
                 break;

@@ -14,7 +14,6 @@ use std::sync::Once;
 /// The marker file that exists while a restore is writing the data directory.
 pub const RESTORING: &str = "RESTORING";
 
-/// The permissions of the group and of others.
 const GROUP_OTHER_BITS: u32 = 0o077;
 /// The mode bit of a directory that all users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;

@@ -87,7 +87,7 @@ pub struct Restored {
     pub backup: Summary,
     /// The index at which the new log begins. Every new token is larger.
     pub index: u64,
-    /// True if `index` is ahead of the wall clock, so that a later restore may begin below it.
+    /// True if `index` exceeds the one derived from the wall clock, so a later restore may begin below it.
     pub is_ahead_of_clock: bool,
     pub cluster_id: String,
     pub member_id: u64,
@@ -182,7 +182,8 @@ struct Plan {
     /// The backup's bytes, if the source is a data directory rather than a file.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// The backup's format level, so that its version can join. Allowing longer ttls may need a higher one.
+    /// The new cluster's format level. It is the backup's, so that the release that made the backup can join,
+    /// unless allowing longer ttls needs a higher one.
     format_level: u32,
     lease: LeaseConfig,
     max_ttl_ms: Option<u64>,
@@ -214,7 +215,7 @@ impl Plan {
             options.max_ttl_ms.or(Some(backup.max_ttl_ms).filter(|ms| *ms > backup.lease.expiry_ms));
         let max_ttl_ms = chosen_ms.filter(|ms| *ms > lease.expiry_ms);
         let ceiling_ms = if planted(Bug::QuarantineIgnoresCeiling) { 0 } else { backup.max_ttl_ms };
-        // Include the default ttl, which a restored cluster always waits for.
+        // A restored cluster always refuses acquisitions for at least its own default ttl.
         let quarantine_ms =
             ceiling_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
@@ -324,7 +325,6 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// revocations after the backup are lost; this invalidates all old connection tokens and key URLs.
 struct Carry<'a> {
     options: &'a RestoreOptions,
-    /// The names of the access tokens that are carried over.
     access_tokens: Vec<String>,
     files_stores: Vec<String>,
     now_ms: u64,
@@ -362,7 +362,7 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the record of past backups, by which the next one detects that its disk is not mounted.
+            // Keep the record of past backups, so that the next backup can detect an unmounted target disk.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -433,7 +433,7 @@ impl<'a> Carry<'a> {
                         kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
-                    // Index the backend, which may have still held its key and so not be in `terminated` yet.
+                    // Add the backend to the `terminated` index, which lacks it if it still held its key.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
@@ -448,7 +448,7 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Keep the drone's file store, since taking it over must wait for unsaved files.
+                // Remember the drone's store, whose take-over must wait for the drone's unsaved files.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {

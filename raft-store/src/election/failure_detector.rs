@@ -13,7 +13,7 @@ const RTT_SAMPLES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub pulse: Pulse,
-    /// The larger of both ends' median round trips, because a member starved of CPU underestimates it.
+    /// The median round trip. Uses the larger of both ends' values, since a CPU-starved end underestimates.
     pub round_trip: Duration,
     /// The larger of `round_trip` and the last measurement, because the median lags behind a change.
     pub latest: Duration,
@@ -49,7 +49,7 @@ impl Peer {
     }
 }
 
-/// The members that have sent a pulse lately.
+/// The members that have sent a status message (pulse) lately.
 pub struct Peers {
     timing: Timing,
     peers: BTreeMap<u64, Peer>,
@@ -62,7 +62,7 @@ impl Peers {
         Self { timing, peers: BTreeMap::new(), narrow: BTreeSet::new() }
     }
 
-    /// Records a peer's pulse, with its round trip if it is a response. Returns whether to react at once.
+    /// Records a peer's pulse, with its round trip if it is a response. Returns true if the pulse has news.
     pub fn hear(&mut self, id: u64, pulse: Pulse, trip: Option<Duration>, now: Duration) -> bool {
         let is_new = !self.peers.contains_key(&id);
         if is_new && self.peers.len() >= PEERS_KNOWN_MAX {

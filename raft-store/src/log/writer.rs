@@ -134,7 +134,7 @@ pub fn write_batch(
             Op::Append { last, callback, .. } => {
                 if result.is_ok() {
                     let mut tail = shared.tail();
-                    // A truncation may have been queued behind this append.
+                    // Stop at the log's end, since a truncation may be queued behind this append.
                     tail.flushed = tail.flushed.max(last.min(tail.next_index().saturating_sub(1)));
                     tail.evict();
                 }
@@ -186,7 +186,7 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
         return Ok(());
     }
     // The commit index is only a hint for the next start, so it needs no sync of its own. It may cover queued
-    // entries. No conflicting ones can be on disk, because callers wait for truncations.
+    // entries. The disk has no conflicting entries, because callers wait for truncations.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

@@ -64,7 +64,6 @@ pub fn next_step(seen: &DutyInput<'_>) -> DutyStep {
 }
 
 impl DutyStep {
-    /// Returns the change to request from openraft, if any.
     pub fn change(&self) -> Option<ChangeMembers<u64, Member>> {
         match self {
             Self::Nothing | Self::Await { .. } => None,
@@ -98,8 +97,8 @@ where
     })
 }
 
-/// Updates the membership view and performs the leader's duties, until the replica stops. The two run
-/// concurrently, because a pending change may need the members that the view publishes.
+/// Keeps this member's cached membership current and performs the leader's duties, until the replica stops.
+/// The two run concurrently, because a pending change may need the updated cache.
 pub async fn run(replica: Arc<Replica>) {
     tokio::join!(keep_current(&replica), do_duties(&replica));
 }
@@ -136,8 +135,8 @@ async fn do_duties(replica: &Replica) {
     }
 }
 
-/// Waits until a learner can be promoted. Returns false at once if there is none, so that appends do not wake
-/// this task, or if one has caught up already, so that a refused promotion is not retried in a busy loop.
+/// Waits until a learner can be promoted. Returns false at once if there is no learner, so that appends do
+/// not wake this task. Also does so if one has caught up already, so that a refused promotion cannot spin.
 async fn learner_catches_up(replica: &Replica) -> bool {
     let is_due = |now: &RaftMetrics<TypeConfig>| {
         matches!(next_of(now, &|id| replica.answers(now, id)), DutyStep::Promote(_))

@@ -1,10 +1,10 @@
 //! `cluster init`: forms a cluster of waiting processes.
 //!
 //! ```text
-//!   1 identify all ──a different process, or bound to something else──▶ refused by name; nothing was changed
-//!   2 name itself, durably: the cluster id is drawn here, once
-//!   3 name each of the others (Bind), durably ──one is missing──▶ refused by name: repeat it here
-//!   4 write down, durably, that all have answered and who they are ──▶ the operator's answer
+//!   1 ask each process for its identity ──wrong process, or in another cluster──▶ refused; nothing changed
+//!   2 this process, the coordinator, picks the cluster id once, and stores it with its own member id
+//!   3 give the others their ids (Bind), durably ──one is missing──▶ refused: retry at this process
+//!   4 store that all have answered, with their identities ──▶ respond to the operator
 //!   5 become a member and write the initial membership
 //! ```
 //!
@@ -237,7 +237,7 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
     if let Some(Naming { founding: Some(founding), .. }) = &began
         && founding.admin_digest != request.admin_digest
     {
-        // Members that already got their ids have stored the first attempt's token, and may lead first.
+        // Members that already got their ids have stored the first attempt's admin token, and one may lead.
         return Err(InitError::OtherToken);
     }
     for (at, (addr, answer)) in members.iter().zip(&answers).enumerate() {

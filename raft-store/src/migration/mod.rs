@@ -16,12 +16,12 @@ use holdfast_tables::{ReadState, StateError, View, old_levels};
 /// Returns the format level if the cluster is formed and below [`FORMAT_LEVEL_MIN`].
 pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
     let is_formed = view.cluster()?.is_some();
-    // Read the level second: the view is live, and a new cluster gets its level when it is formed.
+    // Read the level second: the cluster may be formed between the two reads, which also sets its level.
     let level = view.format_level()?;
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }
 
-/// Returns the command that raises an old format level. It must be retried if a member joins first.
+/// Returns the command that raises an old format level. It lists the members, so retry if one joins first.
 pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
     if old_level(view)?.is_none() {
         return Ok(None);
@@ -30,7 +30,6 @@ pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateE
     Ok(Some(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MIN, members }))
 }
 
-/// Returns the message that tells an operator why a replica at an old `level` does not serve.
 pub fn why_not_serving(level: u32) -> String {
     format!(
         "the cluster has format level {level}, and this version serves only from level {FORMAT_LEVEL_MIN} on. It raises \

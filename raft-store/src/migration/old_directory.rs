@@ -46,7 +46,6 @@ pub fn refuse(dir: &Path) -> io::Result<()> {
     )))
 }
 
-/// Returns a backup of the state in `dir`.
 pub fn backup(dir: &Path) -> io::Result<Vec<u8>> {
     // The lock file is optional, because a copied directory may lack it.
     let lock = File::open(dir.join("LOCK")).ok();

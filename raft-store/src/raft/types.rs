@@ -103,26 +103,25 @@ impl fmt::Display for Response {
     }
 }
 
-/// An encoded proposal with its stamp: the payload of an ordinary log entry.
+/// An encoded proposal with the time of its append (stamp): the payload of an ordinary log entry.
 #[derive(Clone)]
 pub struct Proposed {
     /// [`holdfast_tables::codec`] bytes of a [`holdfast_state::log::Proposal`].
     pub bytes: Bytes,
-    /// Set by [`LogEntry::new`] on the leader, and decoded everywhere else.
+    /// The time of the append. [`LogEntry::new`] sets it on the leader; other members decode it.
     pub stamp: Option<Stamp>,
-    /// Present only until the proposal is appended. It is not encoded.
+    /// Provides the time for `stamp`. Present only until the proposal is appended, and not encoded.
     stamper: Option<Arc<Stamper>>,
     /// The initial cluster time, set only in the proposal that forms a cluster.
     anchor_ms: u64,
 }
 
 impl Proposed {
-    /// Creates a proposal that is stamped when this node appends it.
+    /// Creates a proposal that gets its timestamp when this node appends it.
     pub fn new(bytes: Bytes, stamper: Arc<Stamper>, anchor_ms: Option<u64>) -> Self {
         Self { bytes, stamp: None, stamper: Some(stamper), anchor_ms: anchor_ms.unwrap_or(0) }
     }
 
-    /// Creates a proposal that was read from the log or from a peer.
     pub fn decoded(bytes: Bytes, stamp: Option<Stamp>) -> Self {
         Self { bytes, stamp, stamper: None, anchor_ms: 0 }
     }
@@ -171,9 +170,9 @@ impl RaftEntry for LogEntry {
     type CommittedLeaderId = CommittedLeader;
     type Payload = Payload;
 
-    /// Stamps a proposal. openraft calls this on the leader only, in log order, as it appends, so the stamp
-    /// belongs to the term of the append and not of the proposal. Blank and membership entries get no stamp,
-    /// and decoders bypass this function.
+    /// Gives a proposal its timestamp. openraft calls this on the leader only, in log order, as it appends.
+    /// So the stamp belongs to the term of the append, not of the proposal. Blank and membership entries get
+    /// no stamp, and decoders bypass this function.
     fn new(log_id: LogId, mut payload: Payload) -> Self {
         if let EntryPayload::Normal(proposed) = &mut payload
             && let Some(stamper) = proposed.stamper.take()

@@ -44,8 +44,8 @@ pub struct PeerFactory {
     pub checksums: Arc<Checksums>,
     pub hurries: Arc<CommitWaiters>,
     pub snapshots: Arc<Snapshots>,
-    /// Shared connections for pulses, votes and heartbeats. openraft creates a client per vote and per term,
-    /// but pulses keep these connections open.
+    /// Shared connections for status messages (pulses), votes and heartbeats. openraft creates a client per
+    /// vote and per term, but pulses keep these connections open.
     pub elections: Arc<RpcClients>,
     pub spares: Arc<Spares>,
     pub election: Arc<Election>,
@@ -177,7 +177,7 @@ impl Pipeline {
         let mut timeout = election.timing.lease();
         let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
         if next.is_err() {
-            // Extend the timeout: a new connection would repeat TCP's slow start, and time out too.
+            // Wait longer, since a new connection would repeat TCP's slow start and time out too.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
@@ -213,7 +213,6 @@ impl Pipeline {
     }
 }
 
-/// The next event for the writer of an append stream.
 enum Next {
     Request(AppendEntriesRequest<C>),
     End,
@@ -244,7 +243,7 @@ where
     loop {
         let held = hold.is_holding();
         let next = tokio::select! {
-            // Prefer a new request, which carries the commit index and so replaces a delayed one.
+            // Prefer a new request: it carries the commit index, and replaces a delayed empty append.
             biased;
             request = input.next() => request.map_or(Next::End, Next::Request),
             () = hurry.notified(), if held => Next::HeldLong,
@@ -337,7 +336,8 @@ impl RaftNetworkV2<C> for PeerNetwork {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        // Bypass the lease: a candidate stands only if a quorum has lost its leader, or on a hand-over.
+        // Ask the voter to ignore its leader's lease. A member becomes a candidate only if a quorum has lost
+        // its leader, or if the leader hands over.
         let ask = VoteAsk { leadership_transfer: true, ..VoteAsk::from(&rpc) };
         match self.ask(&Request::Vote(ask.clone()), option.hard_ttl()).await? {
             Reply::Vote(reply) => {

@@ -21,7 +21,7 @@ const SEGMENT_BYTES_MAX: usize = 16 << 10;
 pub struct Probes(Mutex<BTreeMap<u64, (Member, Connection)>>);
 
 impl Probes {
-    /// Implements [`Elector::probe`](crate::election::run::Elector::probe). Cancelling resets the connection.
+    /// Sends a probe of at least `bytes`, and returns the response time. Cancelling resets the connection.
     pub async fn send(
         &self,
         endpoint: &Endpoint,

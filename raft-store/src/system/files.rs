@@ -61,7 +61,6 @@ pub fn remove_dir_if_there(dir: &Path) -> io::Result<()> {
     if_there(fs::remove_dir_all(dir)).map(drop)
 }
 
-/// Removes a directory entry, recursively if it is a directory.
 #[track_caller]
 pub fn remove_entry(entry: &fs::DirEntry) -> io::Result<()> {
     may_wait_for_disk();

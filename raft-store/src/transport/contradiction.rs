@@ -7,7 +7,7 @@
 use crate::raft::types::LogId;
 
 /// Returns whether an append's `ids` (its previous entry, then its entries) conflict with `committed`. By
-/// Raft's log matching, comparing at that index is enough; earlier ids must not have a later term.
+/// Raft's log matching, only the id at that index must be equal. Earlier ids must not have a later term.
 pub fn contradicts(committed: Option<LogId>, ids: impl IntoIterator<Item = LogId>) -> bool {
     let Some(committed) = committed else { return false };
     let mut ids = ids.into_iter().take_while(|id| id.index <= committed.index);
@@ -17,7 +17,6 @@ pub fn contradicts(committed: Option<LogId>, ids: impl IntoIterator<Item = LogId
     })
 }
 
-/// Returns whether a snapshot that ends at `last` conflicts with `committed`.
 pub fn snapshot_contradicts(committed: Option<LogId>, last: Option<LogId>) -> bool {
     match (committed, last) {
         (Some(committed), Some(last)) if last.index >= committed.index => last < committed,

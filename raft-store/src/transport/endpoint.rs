@@ -65,7 +65,6 @@ impl Endpoint {
         Self { tls, ..self }
     }
 
-    /// Returns this node's knowledge of the member that connects as `id` from disk `identity`.
     pub fn sender(&self, id: u64, identity: DiskIdentity) -> KnownSender {
         KnownSender {
             // Use the committed membership. An uncommitted one may name another disk for this id, and would
@@ -76,7 +75,6 @@ impl Endpoint {
         }
     }
 
-    /// Builds the hello that opens a connection to member `to`.
     pub fn hello(&self, to: u64, node: &Member, mode: Mode) -> Hello {
         Hello {
             cluster_id: self.me.cluster_id.clone(),
@@ -114,7 +112,7 @@ impl Endpoint {
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
         if !self.membership.has_joined(self.me.id) {
-            // A new member does not know its leader yet, so defer the check to `until_cert_rejected`.
+            // A new member cannot recognise its leader yet, so `until_cert_rejected` checks later.
             return Ok(());
         }
         let here = self.membership.member(id).map(|member| member.peer_addr);
@@ -232,7 +230,8 @@ impl Endpoint {
         why
     }
 
-    /// Records the process starts of disk `identity`. Returns false if they lack one that was seen before.
+    /// Records the process starts that a peer reports for disk `identity`. Returns false if they lack a start
+    /// seen before, which means that the disk was copied or rolled back.
     pub fn saw(&self, identity: DiskIdentity, starts: &Starts) -> bool {
         let mut may = true;
         self.seen.send_if_modified(|seen| {

@@ -17,8 +17,8 @@ pub struct KnownSender {
     pub seen: Option<Start>,
 }
 
-/// Accepts or refuses a hello. The receiver may lag, so it accepts an unknown sender that names it correctly,
-/// and a sender that is too new for the local `format_level`.
+/// Accepts or refuses a hello. This member may lag behind the log. So it accepts an unknown sender that has
+/// this member's id and disk right, and a sender that is too new for the local `format_level`.
 pub fn judge(
     me: &Me,
     versions: &Versions,
@@ -57,7 +57,6 @@ pub fn judge(
     }
 }
 
-/// Returns the error message for a program that does not support `format_level`.
 pub fn level_error(who: &str, versions: &Versions, format_level: u32) -> String {
     let remedy = if versions.format_level_max < format_level {
         "start a newer version there"

@@ -87,7 +87,6 @@ impl OneVersion for Reply {}
 impl OneVersion for Append {}
 impl OneVersion for StreamReply {}
 
-/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Mode {
     Rpc,
@@ -132,7 +131,7 @@ pub struct Bind {
 #[allow(clippy::large_enum_variant)]
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OpeningReply {
-    /// The hello is accepted; messages follow.
+    /// The connecting member's [`Hello`] is accepted; messages follow.
     Welcome { identity: DiskIdentity, starts: Starts, url: String },
     /// The hello is refused, and nothing else happens.
     Refused(Refusal),
@@ -181,12 +180,12 @@ pub enum Request {
     ChangeMembers(MemberChange),
     /// Asks whether the peer is fit to lead. It has no side effect, so it also tests a connection.
     MayLead,
-    /// Sends the sender's published checksums, and asks for the receiver's.
+    /// Sends the sender's checksums of the replicated state, and asks for the receiver's.
     Checksums {
         from: u64,
         published: Vec<(u64, u64)>,
     },
-    /// An operator's choice of the correct checksum at `index`.
+    /// An operator's choice of the correct state checksum at log `index`, after replicas have diverged.
     AcceptChecksum {
         index: u64,
         value: u64,
@@ -215,9 +214,8 @@ pub enum Reply {
     /// The peer could not handle the request.
     Failed(String),
     MembersChanged(Result<MemberChanged, MemberError>),
-    /// Whether the peer is fit to lead.
     MayLead(bool),
-    /// The peer's published checksums: log index and value.
+    /// The peer's checksums of the replicated state, as (log index, checksum).
     Checksums(Vec<(u64, u64)>),
     /// Whether the operator's choice of a checksum changed anything.
     ChecksumAccepted(Result<bool, MemberError>),
@@ -347,7 +345,7 @@ impl From<AppendResult<TypeConfig>> for StreamReply {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Into::into)),
-            // Drop openraft's hint of where this log ends: the leader predicts it (`super::known_prefix`).
+            // Drop openraft's hint of where the follower's log ends: `super::known_prefix` predicts it.
             Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }

@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Poll interval, including for the drain's progress, where each request costs a log entry.
+/// Poll interval. It is not shorter because each poll of the drain's progress costs a log entry.
 const POLL: Duration = Duration::from_secs(1);
 /// Time allowed after the drain deadline for backends to stop and save their files.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     out.result(&json!({"name": name, "data": data, "settings": settings}), &lines.join("\n"))
 }
 
-/// Suggests `--force` only if the request failed. Overriding a refusal could cause an outage.
+/// Suggests `--force` after a failed request, but not after a refusal, where it could cause an outage.
 fn with_next_step(error: CliError) -> CliError {
     match error {
         CliError::Client(_) => CliError::Failed(format!(
@@ -143,7 +143,7 @@ async fn leave_cluster(
     }
 }
 
-/// Fails unless a majority of `others` is ready. The cluster's own check comes only after the drain.
+/// Fails unless a majority of the `others` controllers is ready. The cluster checks only after the drain.
 async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
     let asked = join_all(
         others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
@@ -169,7 +169,7 @@ async fn wait_until_known(
     // Use the backup token, because the machine's own token is not allowed to list machines.
     let token = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default()).remove("HOLDFAST_TOKEN");
     let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
-    // Use a new client for each request, because a client that knows the leader would send it there.
+    // Use a new client for each request, because a reused one would learn the leader and ask it, not `url`.
     let reporting_to = async |url: String| {
         let client = machine::client(&[url], &layout.path(CA), token.as_ref()?, &options).ok()?;
         let mut machines = client.list_machines().await.ok()?;

@@ -106,7 +106,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     out.result(&json!({"version": version, "restarted": replaced, "old_defaults": old_defaults}), &text)
 }
 
-/// Returns each template's settings that rely on a default of 0.7, or nothing if listing templates fails.
+/// Returns each template's settings that rely on a default of release 0.7, or nothing if listing fails.
 async fn old_defaults(client: &Client) -> BTreeMap<String, Vec<String>> {
     let templates: Vec<TemplateInfo> = client.templates(None).try_collect().await.unwrap_or_default();
     let settings =

@@ -18,7 +18,7 @@ pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientEr
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 
 impl Clock {
-    /// Fetches the offsets. Returns `None` on errors, and for JSON output, which keeps cluster times.
+    /// Fetches the offsets from cluster time to wall time. Returns `None` on errors, and for JSON output.
     pub(crate) async fn read(client: &Client, out: &Out) -> Option<Self> {
         if out.json {
             return None;

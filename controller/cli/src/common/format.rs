@@ -94,7 +94,6 @@ pub(crate) fn shell_word(word: &str) -> String {
     }
 }
 
-/// Describes a process's exit by its signal or exit code, if either is known.
 pub(crate) fn exit(code: Option<i32>, by: Option<i32>) -> Option<String> {
     by.map(|by| format!("ended by {}", signal(by))).or_else(|| code.map(|code| format!("exit code {code}")))
 }

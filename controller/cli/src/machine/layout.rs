@@ -36,7 +36,7 @@ pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
 pub(crate) const APPLIED: &str = "applied.json";
 /// Marker file that exists while the running drone uses outdated settings.
 pub(crate) const STALE_DRONE: &str = "stale-drone";
-/// File that records the cluster's highest `--max-ttl`, for which a restored cluster grants no key.
+/// File that records the cluster's highest `--max-ttl`. A restored cluster grants no key for that long.
 pub(crate) const MAX_TTL: &str = "max-ttl";
 /// Journal file that exists while this machine leads an unfinished restore.
 pub(crate) const RESTORE_JOURNAL: &str = "restore.json";

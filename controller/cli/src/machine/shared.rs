@@ -18,8 +18,9 @@ use std::os::unix::fs::MetadataExt;
 /// The file in the drone's data directory that the drone rewrites at each start.
 const DRONE_START_NOTE: &str = "settings";
 
-/// Content of the marker file [`STALE_DRONE`] that only [`reload_drone`] replaces. A drone's start does not
-/// clear it: a drone that records its start after a change may have read its settings earlier, as in a boot.
+/// Content of the marker file [`STALE_DRONE`] that keeps the drone marked as stale until [`reload_drone`]
+/// replaces it. A drone's start does not clear the mark. During a boot, for example, a drone may read its
+/// settings before a change and record its start after it.
 const EVERY_START: &str = "every start\n";
 
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -65,8 +66,8 @@ pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Resu
     delete(&layout.path(&pending))
 }
 
-/// Applies only what changed since the applied version, so that the operator's other edits survive. The
-/// caller must hold [`Layout::lock`].
+/// Writes the shared settings that changed since the applied version, so that the operator's other edits
+/// survive. The caller must hold [`Layout::lock`].
 pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     let Joined { settings, proxy_ca, api_ca, cas } = new;
     let applied = Applied::read(layout)?;
@@ -81,7 +82,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // If the version is the same, an older program has already applied all the other settings.
+    // The same version is fetched again after an upgrade. The older program applied all but `isolation`.
     if is_same_version {
         return Applied::write(layout, &settings);
     }
@@ -102,7 +103,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // Credentials rotated in the applied version count as new: a concurrent change may have the same number.
+    // Credentials that were replaced in the version already applied here count as new too, because two
+    // concurrent changes can have the same version number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     if is_new(settings.store_rotated_in)
         && let Some(text) = with_credentials(
@@ -125,7 +127,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
 }
 
 fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
-    // Mark the drone stale first: after an interruption, a rerun would find no change and skip this.
+    // Mark the drone stale first. If its settings came first, a rerun after a crash would see no change.
     if let Some(start) = drone_start(layout) {
         layout.write(STALE_DRONE, if has_systemd(layout) { EVERY_START } else { &start })?;
     }
@@ -158,7 +160,8 @@ fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option
     Ok(Some(with_variables(&kept, &new)))
 }
 
-/// Adds the store's CAs to `ca_file`. Returns `file` with the new credentials, unless missing or current.
+/// Adds the store's CAs to `ca_file`, and returns the text of the settings `file` with the new credentials.
+/// Returns `None` if that file is missing or nothing has changed.
 fn with_credentials(
     layout: &Layout,
     file: &str,
@@ -179,7 +182,7 @@ fn with_credentials(
     Ok((!is_current).then_some(updated))
 }
 
-/// Returns a value that changes at each start of the machine's drone: the mtime of its start note.
+/// Returns a value that changes at each start of the machine's drone: the mtime of [`DRONE_START_NOTE`].
 pub(crate) fn drone_start(layout: &Layout) -> Option<String> {
     let note = layout.data.join(DRONE_DATA).join(DRONE_START_NOTE).metadata().ok()?;
     Some(format!("{}.{}\n", note.mtime(), note.mtime_nsec()))

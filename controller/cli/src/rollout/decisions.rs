@@ -26,7 +26,7 @@ pub(crate) struct TemplateKey {
     pub(crate) token: u64,
     /// Whether the key was already failing, so that its failures say nothing about a new version.
     pub(crate) was_failing: bool,
-    /// The key's pin, if it keeps a version other than the current one.
+    /// Set if the key is pinned to a template version other than the current one.
     pub(crate) pin: Option<PinnedKey>,
 }
 
@@ -52,7 +52,7 @@ impl TemplateKey {
         self.running.as_ref()?.template_version
     }
 
-    /// Returns true if `backend` has failed. An exit with 0 is a failure only for a kept key, not for a job.
+    /// Returns true if `backend` has failed. Exit code 0 is a failure only for a key that is kept running.
     pub(crate) fn has_failed(&self, backend: &BackendInfo) -> bool {
         ended_itself(backend)
             && (self.is_kept || backend.termination_reason.is_some() || backend.exit_code != Some(0))
@@ -70,7 +70,7 @@ fn ended_itself(backend: &BackendInfo) -> bool {
         && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
 }
 
-/// Returns true if too many unready keys have newly `failed` with a version, given the number `working`.
+/// Returns true if a version is broken, given how many keys newly `failed` with it and how many work.
 pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
     failed > working.min(FAILED_KEYS_MAX)
 }
@@ -87,7 +87,7 @@ pub(crate) fn suspect_versions(history: &TemplateHistory, also: Option<u64>) -> 
     unreleased.map(|stored| stored.version).chain(also).collect()
 }
 
-/// Groups `backends` by [`key_id`]. A failure with a `suspect` version is not held against its key.
+/// Groups `backends` by [`key_id`]. A failure under a `suspect` version does not mark its key as failing.
 pub(crate) fn keys_of(
     mut backends: Vec<BackendInfo>,
     is_kept: impl Fn(&KeyConfig) -> bool,

@@ -1,7 +1,7 @@
 //! Controller selection and connection setup for drones and proxies.
 //!
-//! Any controller that reaches the leader can serve a session; the leader only saves a hop. Only those that
-//! respond to this program are candidates. One that failed recently is tried last, even if it leads.
+//! Any controller that reaches the leader can serve a session; choosing the leader only saves a hop. Only
+//! controllers that respond are candidates. One that failed recently is tried last, even if it leads.
 
 mod complaints;
 mod reach;
@@ -109,7 +109,8 @@ impl Discovery {
         }
     }
 
-    /// Limits the wait for a better controller than a recently failed one, so that short leases survive it.
+    /// Sets how long to wait for a healthy controller once a recently failed one has responded. A drone with
+    /// short leases lowers this, so that they do not expire during the wait.
     pub fn set_fallback_timeout(&self, timeout: Duration) {
         *self.fallback_timeout.lock() = timeout;
     }
@@ -154,7 +155,7 @@ impl Discovery {
             };
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
-            // Keep waiting if a recently failed controller responds, or it would hide a slower healthy one.
+            // A response from a recently failed controller does not end the wait for a slower, healthy one.
             let is_usable = !self.is_avoided(&answer.url);
             let leads = answer.leads();
             answers.push(answer);

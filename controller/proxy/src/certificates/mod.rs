@@ -28,7 +28,7 @@ pub(crate) struct Certificates {
     table: watch::Sender<CertificateTable>,
     /// The ACME challenges to serve; `None` while the cluster has ACME off.
     pub(crate) acme: watch::Sender<Option<AcmeChallenges>>,
-    /// The errors from opening the challenge ports.
+    /// The errors from opening the ports for ACME challenges.
     pub(crate) port_problems: Mutex<Vec<String>>,
     started: Instant,
 }
@@ -100,7 +100,7 @@ impl Certificates {
             let until = Instant::now() + hold;
             self.wait(until.min(self.started + FILE_DELAY), |table| unexpired(table, None).is_some()).await;
             let is_known = self.wait(until, |table| unexpired(table, file.as_ref()).is_some()).await;
-            // Fail only if `--tls-cert` does not cover this host. If it does, the client can get a 503.
+            // If `--tls-cert` covers this host, finish the handshake, so that the client can get a 503.
             if !is_known && file.as_ref().is_some_and(|file| !file.covers(host)) {
                 return Err(io::Error::other("no controller has sent the certificates yet"));
             }

@@ -19,7 +19,6 @@ pub(crate) struct ResponseBody<C> {
     _counted: C,
 }
 
-/// The source of a response's body.
 pub(crate) enum Content {
     Own(Option<Bytes>),
     Backend(BackendBody),
@@ -104,7 +103,7 @@ impl<C> ResponseBody<C> {
         Self { content, record, _counted: counted }
     }
 
-    /// Returns whether the body has an unknown length, and waits for saves of the backend's files.
+    /// Returns whether the body has an unknown length and is held back until the backend's files are saved.
     pub(crate) fn is_held_stream(&self) -> bool {
         matches!(&self.content, Content::Held(body) if body.size_hint().exact().is_none())
     }

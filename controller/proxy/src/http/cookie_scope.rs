@@ -50,7 +50,7 @@ impl<'a> SetCookie<'a> {
     }
 
     /// Returns a `Set-Cookie` value that deletes the cookie in the scope that the backend asked for. A script
-    /// or an older proxy may have stored one there, which would outlive a logout.
+    /// or an older proxy may have stored the cookie in that scope, where it would outlive a logout.
     fn deletion(&self) -> String {
         format!("{}=; Max-Age=0{}", self.name, self.without(&["max-age", "expires"]))
     }

@@ -130,7 +130,8 @@ pub(crate) fn has(parts: &Parts, name: &str, value: &str) -> bool {
     parts.headers.get_all(name).iter().eq([value])
 }
 
-/// Detects a navigation relayed by a Firefox service worker. A `fetch()` lacks `Upgrade-Insecure-Requests`.
+/// Detects a navigation relayed by a Firefox service worker. It looks like a `fetch()`, except that it has
+/// `Upgrade-Insecure-Requests`.
 pub(crate) fn is_rewritten_navigation(parts: &Parts) -> bool {
     has(parts, "sec-fetch-mode", "same-origin")
         && has(parts, "sec-fetch-dest", "empty")

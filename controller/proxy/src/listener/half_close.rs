@@ -61,7 +61,7 @@ struct Closed {
     /// When the client closed its side, or the time of the last write after that.
     quiet_since: Instant,
     next_check: Pin<Box<Sleep>>,
-    /// Whether the first byte of a response was sent early as a probe.
+    /// Whether a response's first byte was sent early, to probe whether the client is still there.
     is_probed: bool,
     /// Whether hyper has yet to write the probe byte, which must then be skipped.
     is_ahead: bool,

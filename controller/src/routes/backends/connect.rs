@@ -83,7 +83,7 @@ async fn connect(
     Ok(Replayable { body: Json(connected.body), replayed: connected.replayed })
 }
 
-/// Checks and runs a connect, alone or as a call of a `batch`.
+/// Validates and runs a connect request, alone or as one call of a `batch`.
 pub async fn checked_connect(
     app: &App,
     caller: &Caller,

@@ -38,7 +38,7 @@ async fn slow_files(reader: DroneReader, PathArgs(id): PathArgs<String>) -> Resu
     read_line(&reader, id, TextSource::SlowFiles, |slow_files| SlowFiles { slow_files }).await
 }
 
-/// Responds with one line from the drone of a running backend. `source` gets the backend's key.
+/// Responds with one line of text from a running backend's drone. `source` selects it, given the key.
 async fn read_line<T: Default + DeserializeOwned>(
     reader: &DroneReader,
     id: &str,

@@ -33,9 +33,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the leader holds a granted key for a follower's confirmation.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
-/// Timeout for the leader's response, beyond the wait itself. Exceeds a proposal's deadline.
+/// Timeout for the leader's response, added to the lock's wait time. Exceeds a proposal's deadline.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(6);
-/// How long a lock wait stays at the follower before it is forwarded again. Release 0.7 cannot serve one.
+/// Delay before a follower forwards a lock wait again after a failure, as with a leader of release 0.7.
 const FORWARD_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// Limits a follower's forwarded waits to half of a peer connection's requests, leaving room for others.
 static FORWARDED: Semaphore = Semaphore::const_new(2048);
@@ -54,14 +54,14 @@ enum WaitMessage {
 
 #[derive(Encode, Decode)]
 struct ForwardedWait {
-    /// The follower's id and its [`PROCESS_ID`].
+    /// The follower's member id and its [`PROCESS_ID`].
     sender: (u64, u64),
     proposal: Proposal,
     waited: Duration,
     left: Duration,
 }
 
-/// The leader's reply about a lock wait. An empty response instead means that the lock may be acquired.
+/// The leader's reply about a lock wait. An empty response instead means that the outcome is unknown.
 #[derive(Encode, Decode)]
 enum WaitReply {
     /// The claim was proposed `waited` after the leader had received it.
@@ -172,7 +172,7 @@ async fn forward(
     Ok(claimed)
 }
 
-/// Starts serving forwarded waits. Returns a handler for relayed messages that ignores other kinds.
+/// Serves followers' lock waits. Returns a handler for relayed messages, which ignores all other kinds.
 pub fn serve_forwarded_waits(app: &App) -> impl Fn(&[u8]) -> Option<BoxFuture<'static, Vec<u8>>> + use<> {
     // The channel can be unbounded, since the peer connections limit the requests in flight.
     let (sender, messages) = mpsc::unbounded_channel();
@@ -210,7 +210,7 @@ async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMes
             Some(ended) = tasks.join_next() => if let Ok((number, silent)) = ended {
                 waits.remove(&number);
                 if let Some(silent) = silent {
-                    // Drop all waits of a silent follower, which would stall the queue. It can resend them.
+                    // A silent follower's waits would stall the queue, so drop them. It can resend them.
                     waits.retain(|_, (sender, _)| *sender != silent);
                 }
             },
@@ -219,7 +219,7 @@ async fn serve_messages(app: App, mut messages: mpsc::UnboundedReceiver<(WaitMes
     }
 }
 
-/// Serves one forwarded wait. Returns true if the follower has not confirmed its key in time.
+/// Serves one forwarded wait. Returns true if the follower got the lock but did not confirm it in time.
 async fn serve_wait(
     app: App,
     ForwardedWait { proposal, waited, left, .. }: ForwardedWait,

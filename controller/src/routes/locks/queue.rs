@@ -1,8 +1,8 @@
 //! Waits for a key in this controller's queue.
 //!
-//! The first waiter's claim goes into the log with the release of the key (`NextClaim`). If the key becomes free in
-//! another way, the waiter proposes the claim itself. The local state only says when to propose: it may be stale, so
-//! a wait that runs out ends with a log entry too (invariant 8).
+//! The first waiter's claim goes into the log with the release of the key (`NextClaim`). If the key becomes
+//! free in another way, the waiter proposes the claim itself. The local state may be stale, so it only
+//! decides when to propose. A wait that times out therefore also proposes its claim once (invariant 8).
 
 use super::attempt::{Attempt, ClaimAnswer};
 use crate::app::App;
@@ -17,14 +17,14 @@ use std::sync::LazyLock;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// How often a waiter checks if another of its attempts holds the key. Wakeups would wake the whole queue.
+/// How often a waiter checks if a retry of its request got the key. A notification would wake all waiters.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy)]
 pub struct LockWait {
     pub received: Instant,
     pub deadline: Instant,
-    /// How long the program had waited when the request was received.
+    /// How long the client had already waited for the lock, in earlier requests.
     pub before: Duration,
 }
 
@@ -38,7 +38,7 @@ impl LockWait {
         Instant::now() >= self.deadline
     }
 
-    /// Returns when the program began to wait, in microseconds on a clock of this process.
+    /// Returns when the client began to wait for the lock, in microseconds on a clock of this process.
     fn began_us(self) -> i128 {
         static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
         let waited = self.before.saturating_add(self.received.elapsed());
@@ -59,7 +59,8 @@ pub async fn wait_here(
     let mut freed =
         app.wakeups.subscribe(Topic::Key { namespace: key.namespace.clone(), name: key.name.clone() });
     let mut until = pin!(until);
-    // After a refusal, wait for a change: a kept-running key looks free between backends, but is refused.
+    // After a refusal, wait until the key changes. Between two backends, a kept-running key looks free
+    // although claims on it are refused.
     let mut was_refused = false;
     loop {
         ticket.offer(attempt.offer());

@@ -48,7 +48,6 @@ fn name(name: &str, is_required: bool) -> String {
     format!("`{name}`{}", if is_required { " (required)" } else { "" })
 }
 
-/// Describes a schema's type in a few words.
 fn kind(schema: &Value) -> String {
     if let Some((_, name)) = line(&schema["$ref"]).rsplit_once('/') {
         return link(name);

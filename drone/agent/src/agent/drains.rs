@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use tracing::info;
 
 const POLL_MS: i64 = 50;
-/// How long a backend must have no connection for its drain to end, so that the report can reach the proxies.
+/// A drain ends after this long without a connection, which gives proxies time to learn of the termination.
 const QUIET_MS: i64 = 200;
 /// Maximum drain time on a stopping drone. It counts towards [`super::STOP_MS_MAX`].
 const STOP_DRAIN_MS_MAX: i64 = 10_000;
@@ -58,7 +58,7 @@ impl Drains {
 }
 
 impl Agent {
-    /// Delays a soft termination for open requests, at most until `latest`. Never extends such a delay.
+    /// Delays SIGTERM so that open requests can finish, at most until `latest`. Never extends such a delay.
     pub(super) fn begin_drain(&mut self, id: &str, latest: i64, now: i64) {
         let Some(backend) = self.backends.get(id) else { return };
         let ms_max = if self.stopping.is_some() { STOP_DRAIN_MS_MAX } else { i64::MAX };
@@ -106,7 +106,7 @@ impl Agent {
         self.drains.polled_at = Some(now);
         let mut drained = Vec::new();
         for (id, drain) in self.drains.backends.iter_mut() {
-            // Keep draining until the report is acknowledged, since proxies may still send requests.
+            // Keep draining until `terminating` is acknowledged, since proxies may still send requests.
             let is_reporting = self.session.is_some() && self.outbox.holds(id);
             if is_reporting || !quiet.contains(id) {
                 drain.quiet_since = None;

@@ -1,18 +1,19 @@
-//! Delays the exit for a reload until every start has reached its guard.
+//! Delays the drone's exit for a reload until every starting backend has been handed to its guard.
 //!
-//! The next drone can adopt only a backend that has a guard. It cannot finish a start, because the journal lacks the
-//! executable, and the controllers delete a spawn at the backend's first report. The drone serves as usual while it waits.
+//! The drone process that runs after the reload can adopt only a backend that has a guard. It cannot finish a
+//! start: the journal lacks the executable, and the controllers delete a spawn at the backend's first report.
+//! The old process serves as usual while it waits.
 
 use super::{Agent, Backend, Phase, RETRY_MS};
 use holdfast_api::BackendStatus;
 use std::collections::BTreeMap;
 use tracing::{info, warn};
 
-/// How long a reload waits for starting backends. `holdfast upgrade` waits five minutes for the next drone.
+/// How long a reload waits for starting backends. Below the five minutes that `holdfast upgrade` allows.
 pub(super) const RELOAD_MS_MAX: i64 = 240_000;
 /// A backend's start counts as slow once a reload has waited this long for it.
 pub(super) const QUICK_START_MS: i64 = 5_000;
-/// A spawn is deferred to the next drone only if its soft deadline is further away than this.
+/// During a reload, a spawn is left to the drone's next process only if its soft deadline is this far off.
 const DEFERRED_LEASE_MS_MIN: i64 = 3 * QUICK_START_MS;
 
 /// A reload that waits for starting backends. All times are drone time.
@@ -22,13 +23,12 @@ pub(super) struct PendingReload {
     starts: BTreeMap<String, i64>,
     /// When the drone exits even if backends are still starting.
     leave_at: i64,
-    /// When to check the timeouts again.
     pub(super) check_at: i64,
 }
 
 impl PendingReload {
-    /// Returns true if a spawn should stay unacknowledged, so that it is resent to the next drone. Otherwise
-    /// a busy drone would always have a start to wait for. No spawn is deferred during a slow start.
+    /// Returns true if a spawn should stay unacknowledged, so that it is resent after the reload. Otherwise a
+    /// busy drone would always have a start to wait for. No spawn is deferred during a slow start.
     pub(super) fn defers(&self, soft_terminate_at: i64, now: i64) -> bool {
         soft_terminate_at.saturating_sub(now) > DEFERRED_LEASE_MS_MIN
             && self.starts.values().all(|since| now - since < QUICK_START_MS)
@@ -42,7 +42,8 @@ impl PendingReload {
 /// Returns true if a reload that has waited `waited_ms` for this backend must keep waiting.
 fn delays_reload(backend: &Backend, waited_ms: i64) -> bool {
     match backend.phase {
-        // Wait only briefly, since the disk may hang. If the write fails, the next drone gets the spawn.
+        // The spawn is being written to disk, which may hang, so wait only briefly. If the write fails, the
+        // spawn is resent after the reload.
         Phase::Preparing { .. } => waited_ms < QUICK_START_MS,
         Phase::Watched => {
             backend.latest.as_ref().is_some_and(|state| state.status() < BackendStatus::Waiting)
@@ -52,7 +53,7 @@ fn delays_reload(backend: &Backend, waited_ms: i64) -> bool {
 }
 
 impl Agent {
-    /// Handles [`super::Input::Leave`]. Repeats are ignored, since `holdfast-renew` retries its reloads.
+    /// Begins the exit for a reload. Repeats are ignored, since `holdfast-renew` retries its reloads.
     pub(super) fn begin_reload(&mut self, now: i64) {
         if self.reload.is_some() {
             return;

@@ -16,7 +16,7 @@ pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
 /// How long a failed write of a spawn's record is retried. It allows only one more attempt: a request may be
 /// waiting, and another drone can serve it once the failure is reported.
 const CREATE_MS_MAX: i64 = RETRY_MS;
-/// The message of a backend that was terminated before its spawn was accepted.
+/// The message of a backend that was told to terminate before its spawn was accepted.
 const EARLY_END_MESSAGE: &str = "its end was asked for before it came";
 
 pub(super) struct Request {
@@ -43,7 +43,7 @@ impl Agent {
                         backend.spawn_acks.push(action_id);
                     }
                 }
-                // Do not acknowledge: it is unknown whether this backend came from this spawn.
+                // Do not acknowledge the spawn: it is unknown whether it started the backend found on disk.
                 Phase::Unread | Phase::Unreported => {}
                 // The `terminated` report acknowledges the spawn. A plain ack would leave the key to expire.
                 Phase::Over => {}
@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Ignore the spawn: the next drone would not remember a refusal. It is resent or expires.
+            // Ignore the spawn, which is resent or expires. A refusal would be forgotten at the restart.
             debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
@@ -88,7 +88,7 @@ impl Agent {
             }
             Verdict::TooLate => {
                 let reason = TerminationReason::KeyExpired;
-                // Remember the refusal, since a duplicate may have later deadlines and must not start.
+                // Remember the refusal, since a resent spawn may have later deadlines and must not start.
                 if !self.admission.remember_early_end(id, reason, lease, now) {
                     return;
                 }
@@ -143,7 +143,7 @@ impl Agent {
     }
 
     /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be
-    /// resent. The backend must never have reported a state, so it cannot have run and lost its directory.
+    /// resent. The backend must never have reported a state, or it may have run and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -160,8 +160,9 @@ impl Agent {
     }
 
     /// Reports a spawn as not started, which acknowledges it and frees its key. This process remembers the id
-    /// until the soft deadline, so that it never starts. A later process gets the spawn only if no controller
-    /// applied the report: applying it deletes the spawn, and a report counts only in its session.
+    /// until the soft deadline, so that the backend never starts. After a drone restart, the spawn is resent
+    /// only if no controller applied the report, since that deletes the spawn. Nor can the old report be
+    /// applied later, because a report counts only in its session.
     ///
     /// `on_disk` is true if the backend may have a directory.
     fn refuse(
@@ -217,7 +218,7 @@ impl Agent {
                     backend = id,
                     "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
-                // Treat it as a known backend that has ended: its end was reported, or cannot be known.
+                // Only acknowledge the spawn: the earlier backend's end was reported, or cannot be known.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }
@@ -226,7 +227,7 @@ impl Agent {
         };
         let spawn = spawn.clone();
         let end = backend.end.take();
-        // The backend is durable, so it can be reported. Its first report acknowledges the spawn too.
+        // The backend's record is on disk. Its first report acknowledges the spawn, so send no acks.
         backend.spawn_acks.clear();
         backend.address = Some(address);
         let mut lifecycle = Lifecycle::new(address);

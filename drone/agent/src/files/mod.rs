@@ -8,7 +8,8 @@
 //!   the final save of a vacant copy:  Due ──▶ Uploaded or TooLarge ──WorkingCopyClose succeeds, or a start begins──▶ Due
 //! ```
 //!
-//! A [`WorkingCopy`] holds that state. Three operations work on it, one at a time:
+//! A [`WorkingCopy`] holds that state. Three operations work on it, one at a time. Below, the *record* is the
+//! key's files record in the Raft state, and the *note* is the metadata file beside the working copy.
 //!
 //! | operation | its order |
 //! | --- | --- |
@@ -27,8 +28,7 @@
 //! 3. An open working copy is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
 //! 5. After a reboot a working copy is used only if it is unchanged since a sync, or equals the last save.
-//! 6. One operation works on a key at a time. Each survives cancellation or power loss between any two
-//!    effects.
+//! 6. One operation runs per key at a time. Each survives cancellation or power loss between any two effects.
 //! 7. A working copy that was rolled back to before the last save is set aside, and never saved.
 
 mod backlog;

@@ -1,4 +1,5 @@
-//! Decides whether a working copy is usable, before a start or a close: `compare`, `verify`, then `judge`.
+//! Decides whether a working copy is usable, before a backend starts on it or its final save is made. The
+//! steps are `compare`, `verify`, then `judge`.
 //!
 //! A power loss can keep any subset of unsynced writes, such as a deletion without the replacement file.
 //! Afterwards a working copy is usable only if it is unchanged since its last sync, or equals the last save.
@@ -39,7 +40,7 @@ impl Review {
         self.logged.record.is_open_at(&copy.boot.data_id)
     }
 
-    /// Returns the last save if it shows that the files record, restored from a backup, is out of date.
+    /// Returns the key's last save if it is newer than the files record, as after a restored backup.
     pub(super) fn outdating_head(&self) -> Option<Save> {
         self.head.filter(|head| head.outdates(self.logged.record.generation))
     }
@@ -72,7 +73,7 @@ impl Review {
                 copy.may_be_open = true;
                 effects = self.report_reboot(copy);
             }
-            // Keep the copy marked as open if the record is from an older epoch, which may need reopening.
+            // Keep the copy marked as open if the files record is from an older epoch and may need reopening.
             let opened = if self.logged.is_current() { None } else { copy.opened() };
             let update = copy.note_update(self.head_id(), opened);
             effects.push(FilesEffect::WriteNote(NoteUpdate { is_verified: true, ..update }));
@@ -100,16 +101,16 @@ impl Review {
         })
     }
 
-    /// Removes an unusable working copy, and reports if the key's unsaved files should be here but are not.
-    /// Call it before any download, which could be mistaken for them. Returns the verdict on the remaining
-    /// copy.
+    /// Removes an unusable working copy, and returns the verdict on any that remains. Reports a loss if the
+    /// key's unsaved files are missing here. Call it before any download, which could be mistaken for them.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // A restored cluster may not know that the files were here. Reopen them to report the loss.
+            // A restored cluster may not know that this drone had the files. Reopen their record, so that
+            // their loss can be reported.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -125,7 +126,7 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // Close the files record again: it is from a backup taken before this drone closed it unchanged.
+            // This drone had closed the files unchanged, but a restored backup shows them open. Close again.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

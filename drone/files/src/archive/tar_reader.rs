@@ -62,7 +62,7 @@ pub(crate) fn is_header(block: &[u8]) -> bool {
     stated.is_ok_and(|stated| header.cksum().ok() == Some(stated))
 }
 
-/// Reads to the end of the input. Returns false unless the rest is a bounded run of zeros.
+/// Reads to the end of the input. Returns false unless the rest is at most [`PADDING_BYTES_MAX`] zeros.
 pub(crate) fn read_padding(from: impl BufRead) -> io::Result<bool> {
     let mut from = from.take(PADDING_BYTES_MAX);
     loop {

@@ -60,7 +60,7 @@ pub(crate) struct Cutter<'a> {
     has_changed: bool,
     splits_left: usize,
     merges_left: usize,
-    /// How many more extents splitting may add to the save. `None` in format 1, which has no pieces.
+    /// How many more extents splitting may add to the save. `None` in save format 1, which never splits.
     pub spare_extents: Option<usize>,
 }
 
@@ -82,7 +82,7 @@ impl<'a> Cutter<'a> {
         !self.has_changed && self.repeated == self.saved.len()
     }
 
-    /// Cuts a block that is not all zeros. `is_stored` returns true for a chunk that needs no upload.
+    /// Cuts a block, which must not be all zeros, into chunks. `is_stored` tells which need no upload.
     pub fn cut(&mut self, position: u64, data: &[u8], is_stored: impl Fn(&Hash) -> bool) -> Vec<Cut> {
         let from = &self.saved[self.saved.partition_point(|extent| extent.position < position)..];
         let saved = &from[..from.partition_point(|extent| extent.position < position + BLOCK_BYTES as u64)];

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 pub const COMMAND_SOCKET: &str = "exec.sock";
 pub const TERM: &str = "xterm-256color";
 
-/// The drone's first message. It carries descriptors: the input's if `has_input`, then the outputs'.
+/// The drone's first message. It carries the command's descriptors: stdin if `has_input`, then its outputs.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Supervision {
     pub has_input: bool,
@@ -40,7 +40,7 @@ pub struct CommandRequest {
 /// A message from the drone while the command runs.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum CommandOrder {
-    /// The input is complete, so the guard closes its copy.
+    /// The command's input is complete, so the guard closes its own descriptor of it.
     EndInput,
     /// Ends the command and its children, even if they ignore SIGHUP.
     Kill,
@@ -52,7 +52,7 @@ pub enum CommandReport {
     Refused(String),
     /// The exit code, as a shell would report it. Not sent for containers, where only the engine has it.
     Exited(i32),
-    /// The response to a [`Supervision`].
+    /// Acknowledges the drone's first message, a [`Supervision`].
     Supervising,
     /// The response to [`CommandOrder::Kill`], once all of the command's processes are gone.
     Killed,

@@ -18,7 +18,6 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
-/// The backend in which commands are started.
 pub(crate) struct CommandContext<'a> {
     pub arm: &'a Arm,
     pub launch: &'a Arc<Launch>,
@@ -71,7 +70,8 @@ pub(super) fn start(
         });
     }
     join_namespace(container)?;
-    // SAFETY: of other threads' locks, the child needs only the allocator's, which libc takes for a fork.
+    // SAFETY: the only lock that the child needs and another thread may hold is the allocator's, which libc
+    // acquires for the fork.
     let forked = match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(child),
         Err(e) => Err(e.into()),

@@ -34,7 +34,7 @@ const MOUNT_TARGET: &str = "/plane-data";
 const FILES_TARGET: &str = "/data";
 /// The fixed host name of containers with files, since programs write theirs into lock files.
 const FILES_HOST_NAME: &str = "holdfast";
-/// The mount point of the socket's directory. Mounting only the socket would miss the next drone's rebind.
+/// The mount point of the socket's directory. A mount of the socket alone would go stale at a drone restart.
 const SOCKET_TARGET: &str = "/.holdfast";
 /// The mount point of the permit, a file without which the container cannot start: see `permit.rs`.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
@@ -78,7 +78,7 @@ async fn ask<T>(
     }
 }
 
-/// Returns the engine once containers may be started. Times out, since the key is renewed meanwhile.
+/// Returns the engine once containers may be started. Times out, or the start would hold its key forever.
 pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     let too_long = |_| CreateError::TooLong { what: "answer".to_owned(), within: ENGINE_MAX };
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
@@ -331,7 +331,7 @@ fn environment(spec: &BackendSpec, fields: &ContainerFields, shown: &HostMounts<
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
     env.extend(spec.code_dir.iter().map(|_| (ENV_CODE_DIR.to_owned(), CODE_DIR.to_owned())));
     env.extend(shown.socket_dir.map(|_| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
-    // An isolated container must listen on IPv6, since only the engine's proxy translates that to IPv4.
+    // An isolated container with an IPv6 address must listen on IPv6, as no engine proxy translates for it.
     let host = if shown.attached.is_some() && spec.address.is_ipv6() { "::" } else { "0.0.0.0" };
     env.insert("HOST".to_owned(), host.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());

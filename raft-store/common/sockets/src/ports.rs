@@ -1,4 +1,4 @@
-//! Reserves a port for the processes of one user, so that no other user can pose as a server while it is down.
+//! Reserves a port for one user's processes, so that no other user can pose as a server that is down.
 //!
 //! The kernel lets sockets share a port only if all have `SO_REUSEPORT` and the same owner. A reservation is such a socket
 //! that does not listen, so clients are refused while no server runs.

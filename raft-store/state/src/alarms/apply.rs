@@ -51,7 +51,8 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
     }
 }
 
-/// Stops keeping a key running. Also deletes a rung or unsaved alarm, which would restart the key.
+/// Stops keeping a key running. Also deletes an alarm that would restart the key: one that has rung, or a
+/// finished one that rings again if its backend's writes are lost.
 pub(crate) fn unkeep_key(
     cx: &mut Context,
     KeyConfig { namespace, name, .. }: &KeyConfig,

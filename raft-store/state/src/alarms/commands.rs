@@ -27,7 +27,7 @@ pub enum AlarmCommand {
     Ring { wall_ms: u64 },
     /// Records that the key's backend is reading the alarm set at log index `index`, and so may change it.
     MarkRead { namespace: String, name: String, index: u64 },
-    /// Drops a [`crate::alarms::UnsavedAlarm`] if the files are saved, or sets it again if they are lost.
+    /// Forgets a finished alarm if its backend's writes are saved, or sets it again if they are lost.
     Settle {
         namespace: String,
         name: String,

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 pub enum TlsCommand {
     /// Turns ACME ordering on or off, and retries the failed orders for the cluster's own names.
     Configure(Option<AcmeConfig>),
-    /// Replaces [`AcmeConfig::names`], if ordering is on.
+    /// Replaces the names to order certificates for ([`AcmeConfig::names`]), if ACME is on.
     Rename(BTreeSet<String>),
     /// After a settings change, reschedules the certificate checks of the next batch of host names.
     Review,
@@ -43,7 +43,7 @@ impl TlsCommand {
     }
 }
 
-/// A step in ordering a certificate. The first three extend the controller's lease; the others end it.
+/// A step in ordering a certificate. `Extend`, `Begin` and `Store` extend the order's lease; the rest end it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum OrderStep {
     Extend,

@@ -24,9 +24,11 @@ const PRECHECK_BACKOFF: Backoff = Backoff::from_ms(5_000, 20_000);
 /// After this many failed DNS prechecks (about a day's worth), they run only every [`RARE_PRECHECK_MS`].
 const FREQUENT_PRECHECKS_MAX: u32 = 4_000;
 const RARE_PRECHECK_MS: u64 = 120_000;
-/// The short retry delay after the CA hit a dead proxy address, as it may pick another. Rate limits apply.
+/// The retry delay after the CA tried an address at which no proxy responds. It is short, since the CA may
+/// pick another address next time. Rate limits still apply.
 const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
-/// Refusals in a row after which a dead address gets the full back-off. Let's Encrypt pauses at about 1,000.
+/// After this many CA refusals in a row over a dead proxy address, retries use the full back-off. Let's
+/// Encrypt pauses an account's orders for a name at about 1,000.
 const UNLUCKY_REFUSALS_MAX: u32 = 200;
 /// The minimum time between two leases to order a name's certificate, whatever the lease holder requests.
 const WAIT_MS_MIN: u64 = 1_000;
@@ -48,7 +50,7 @@ fn end_of_hour_ms(now_ms: u64) -> u64 {
 }
 
 /// Returns the row of `tls_orders` that counts this order against its namespace's hourly limit. A renewal is
-/// exempt unless it failed within the last hour, so that new names cannot delay it.
+/// exempt, so that orders for new names cannot delay it, unless it has failed within the last hour.
 fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
     let renews = record.issued.as_ref().is_some_and(|issued| issued.directory == record.progress.directory);
     if renews && record.progress.attempts.is_empty() {
@@ -57,7 +59,8 @@ fn count_row(record: &TlsName, now_ms: u64) -> Option<Vec<u8>> {
     Some(row_keys::timed(end_of_hour_ms(now_ms), record.namespace.as_ref()?.as_bytes()))
 }
 
-/// Returns the weekly counter's row in `tls_orders`, for a first certificate below the cluster's domain.
+/// Returns the row of `tls_orders` that counts a namespace's weekly first certificates for names below the
+/// cluster's domain, or `None` if this order is not one of those.
 fn subdomains_row(cx: &Context, name: &str, record: &TlsName) -> Result<Option<Vec<u8>>, StateError> {
     let names = cx.view().tls_settings()?.acme.map(|acme| acme.names).unwrap_or_default();
     let is_below = names.iter().filter_map(|own| own.strip_prefix('*')).any(|suffix| name.ends_with(suffix));
@@ -152,7 +155,7 @@ pub(super) fn lease_order(
     Ok(Outcome::Updated(is_granted))
 }
 
-/// Applies a step of a certificate order. An expired lease works until the next grant, so no work is lost.
+/// Applies a step of a certificate order. An expired lease stays usable until another one is granted.
 pub(super) fn order_step(
     cx: &mut Context,
     name: &str,
@@ -178,7 +181,8 @@ pub(super) fn order_step(
             let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
             bump_pems_revision(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
             let directory = record.progress.directory.clone();
-            // Count a certificate towards the weekly limit only while valid: one-day ones need seven a week.
+            // Count a certificate towards the weekly limit only while it is valid. Otherwise the daily
+            // renewals of a one-day certificate would exceed the limit.
             let counts_ms = validity.not_after_ms.saturating_sub(validity.not_before_ms).min(WEEK_MS);
             record.issuances.push((directory.clone(), now_ms.saturating_add(counts_ms)));
             record.issued = Some(IssuedCertificate { directory, validity, renew_at_ms });
@@ -191,7 +195,7 @@ pub(super) fn order_step(
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
-            // The CA validates only after the order is stored, so until then it has counted no failure.
+            // An order is stored before the CA validates it, so an unstored one cannot count as failed there.
             let is_stored = record.progress.order.is_some();
             if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();

@@ -3,7 +3,8 @@ use crate::entry::Context;
 use crate::starts::Need;
 use crate::templates::STRIKES_PER_FAILURE;
 
-/// Weighs a backend's failure against its template version: 1 on a suspect drone, 0 on one with a problem.
+/// Returns how much a backend's failure counts against its template version: 0 if its drone reports a
+/// problem, 1 if the drone is otherwise suspect, and else [`STRIKES_PER_FAILURE`].
 pub(super) fn strikes_for(cx: &Context, backend: &BackendRecord, drone: &DroneRecord) -> u32 {
     let scheduling = drone.scheduling();
     let condition = &scheduling.condition;

@@ -46,7 +46,7 @@ pub struct Differences {
 }
 
 impl Listing {
-    /// Begins a session's list. `view` must include the session's registration, and `drone` is its record.
+    /// Begins receiving the backend list of `drone`. `view` must include the session's registration.
     pub fn begin<R: ReadState>(
         view: &View<R>,
         drone_id: i32,
@@ -100,7 +100,7 @@ impl Listing {
             if backend.termination_asked.is_some() && !must_end {
                 self.ending.push(item.backend.clone());
             }
-            // A state in the list proves that the spawn arrived. Without one, it may not be on disk yet.
+            // A listed state proves that the drone has stored the spawn. Otherwise it may not have.
             if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
                 self.received.push(item.backend.clone());
             }

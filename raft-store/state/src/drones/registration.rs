@@ -96,8 +96,8 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     Ok(Outcome::Registered { drone_id })
 }
 
-/// Returns true if the drone's `offered` backend digest lacks only the latest spawns, and those can still be
-/// sent, so it need not list its backends. This is common when connects continue while a drone reconnects.
+/// Returns true if the drone's `offered` digest of its backends lacks only the latest spawns, and those can
+/// still be sent. The drone then need not list its backends. This is common if it reconnects under load.
 fn lacks_only_spawns(
     cx: &Context,
     drone_id: i32,
@@ -118,9 +118,9 @@ fn lacks_only_spawns(
     }))
 }
 
-/// Resends unacknowledged spawns on a Plane drone's new session, unchanged, since their deadlines use its
-/// wall clock. The drone may then start a backend twice, which is recorded first. A spawn that cannot be
-/// repeated is deleted, although the drone may have received it.
+/// Resends unacknowledged spawns to a reconnected drone of the Plane project. Their deadlines use its wall
+/// clock, so they stay valid. The drone may then start a backend twice, so the backend is marked first. A
+/// spawn that cannot be repeated is deleted, although the drone may have received it.
 fn repeat_spawns(cx: &mut Context, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);

@@ -25,7 +25,7 @@ use holdfast_types::{TerminationKind, TerminationReason};
 /// A soft termination suffices, since the drone kills the backend after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
 const REASON: TerminationReason = TerminationReason::Swept;
-/// The minimum delay before a drone again reports an idle backend that a rung alarm keeps awake.
+/// The minimum delay before a drone again reports an idle backend that is kept awake by its key's due alarm.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
 pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateError> {

@@ -61,8 +61,8 @@ pub(super) fn require_save(
     Ok(())
 }
 
-/// Applies the built-in store's rules to `record`, the result of `change`. Returns false, and writes nothing,
-/// if the change must be rejected.
+/// Updates the save that the built-in store's replicas must hold, given `record`, the result of `change`.
+/// Returns false, and writes nothing, if the change must be rejected.
 pub(super) fn require_head(
     cx: &mut Context,
     key: &KeyConfig,

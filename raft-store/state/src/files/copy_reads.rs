@@ -19,7 +19,8 @@ pub impl<R: ReadState> View<R> {
         let Some(own) = self.owned_files_store(CLUSTER_STORE)?.filter(|store| store.keys == 0) else {
             return Ok(false);
         };
-        // After a restored cluster takes over the store, it may have keys that `store.keys` does not count.
+        // Also check that the most recently saved key has moved. After a restored cluster takes over the
+        // store, the store may have keys that `store.keys` does not count.
         for (_, key) in self.saved_after(self.copies()?.last_save_index.saturating_sub(1), 1)? {
             if self.required_save(&key)?.is_some_and(|last| !last.has_moved) {
                 return Ok(false);

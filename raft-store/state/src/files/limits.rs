@@ -2,7 +2,8 @@
 
 /// Longest wait for a backend's final save, before another template version starts or its writes are undone.
 pub const TRIAL_SAVE_WAIT_MS: u64 = 60_000;
-/// Maximum number of failed starts' undo records per pass of the leader, and in total below format level 6.
+/// Maximum number of undo records (pending rollbacks of failed starts) that the leader reads at a time. Below
+/// format level 6, it also limits their total.
 pub const UNDOS_MAX: usize = 1_000;
 /// How many undo records are checked for removal when one is added, from format level 6 on.
 pub const UNDOS_CHECKED: usize = 4;
@@ -18,7 +19,7 @@ pub const CODE_DELETION_MS: u64 = 60_000;
 pub const CODE_SAVES_MAX: usize = 1_024;
 /// How long an unnamed save that a user requested is retained, even if normal retention would drop it.
 pub const ASKED_SAVE_KEPT_MS: u64 = 3_600_000;
-/// Maximum number of requested saves without a name per key.
+/// Maximum number of unnamed saves that users have requested, per key.
 pub const ASKED_SAVES_MAX: usize = 8;
 /// How long a key's last save under one template version is kept after it has started with another.
 pub const LAST_SAVE_KEPT_MS: u64 = holdfast_tables::DAY_MS;
@@ -31,8 +32,8 @@ pub const FILES_STORES_MAX: usize = 64;
 pub const FILES_KEYS_MAX: u64 = 10_000_000;
 /// Maximum number of drones whose unsaved files a restored cluster waits for after it takes over a store.
 pub const FILES_AWAITED_MAX: usize = 10_000;
-/// The minimum time that a start on another drone waits for a live home drone that cannot save, whatever the
-/// key's ttl. When an unresponsive store recovers, the home drone's requests must first time out.
+/// The minimum time that a key waits before it leaves a live drone that cannot save its files, whatever its
+/// ttl. When an unresponsive store recovers, that drone's pending requests must time out before it can save.
 pub const FILES_CLAIM_MS_MIN: u64 = 60_000;
-/// How long `--accept-loss` lets a change of Raft voters go ahead. A learner may first need a snapshot.
+/// How long `--accept-loss` permits a change of Raft voters. Long, since a learner may first need a snapshot.
 pub const ACCEPTED_LOSS_MS: u64 = 10 * 60_000;

@@ -63,7 +63,7 @@ fn join_machine(cx: &mut Context, join: &Join) -> Result<Outcome, StateError> {
     cx.txn.put(Table::Machines, join.digest.as_bytes().to_vec(), cx.encode(&machine));
     for kind in ProgramToken::ALL.into_iter().filter(|kind| machine.roles.contains(&kind.role())) {
         let Some((_, digest)) = join.tokens.iter().find(|(given, _)| *given == kind) else { continue };
-        // Skip a digest that the joining machine gave twice.
+        // Skip an access token whose digest is already stored, as when the machine sent it twice.
         if cx.view().access_token(digest)?.is_some() {
             continue;
         }
@@ -98,7 +98,7 @@ fn remove_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError>
 fn retire_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
     let mut issuers = cx.view().access_tokens()?;
-    // Leave out expiring access tokens: the key URLs that they issued must not outlive them.
+    // Do not retire expiring access tokens this way: the key URLs that they issued must not outlive them.
     issuers.retain(|(_, token)| {
         machine.owns(token) && token.grant.role == AccessRole::Admin && token.expires_at_ms.is_none()
     });

@@ -37,7 +37,7 @@ impl Wanted<'_> {
 
 #[ext(StartFilesReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns true if `launch` asks for files whose owner is not `template`, which may be no template.
+    /// Returns true if `launch` asks for the key's files, and their owning template is not `template`.
     fn has_foreign_files(
         &self,
         key: &KeyConfig,
@@ -50,7 +50,8 @@ pub impl<R: ReadState> View<R> {
         let record = self.files(key)?.filter(|record| !record.is_deleted());
         Ok(match record.and_then(|record| record.checkpoints.template).as_deref() {
             None => false,
-            // Protect the template's secrets: the tenant may have left a script, such as `~/.profile`.
+            // The tenant's own program had the files. A script that it left, such as `~/.profile`, could
+            // steal secrets.
             Some(TENANTS_PROGRAM) => template.is_some() && launch.has_secrets(),
             owner => owner != template,
         })
@@ -106,7 +107,7 @@ pub impl<R: ReadState> View<R> {
             && self.backend(previous)?.map(|backend| backend.token)
                 != record.as_ref().map(|it| it.generation.token)
         {
-            // Do not suspect the previous drone: that start never got its files, so its program never ran.
+            // Do not blame the last start's drone: it never got the files, so the program never ran.
             need.start.suspects.pop();
         }
         if record.as_ref().is_some_and(|record| record.checkpoints.paused_by(now_ms).is_some()) {
@@ -212,7 +213,7 @@ fn deploy_refusal(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // Check the version history too: `GiveTo` makes a template own files that it has never run with.
+        // Check the key's versions too: after `GiveTo`, a template owns files that it has never run with.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -229,7 +230,8 @@ fn deploy_refusal(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Wait only if the last backend has ended, which bounds the wait: no other version can start instead.
+        // Wait for the save only if the last backend has ended. The wait must be bounded, because no other
+        // version can start instead.
         && last.as_ref().is_some_and(has_ended)
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -8,7 +8,8 @@ use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::files::{SaveFormat, Usage};
 use holdfast_types::{KeyConfig, StartCause};
 
-/// After this many failed starts in a row, a key also tries drones whose reported problem may not affect it.
+/// After this many failed starts in a row, a key stops avoiding drones that report a problem, since that
+/// problem may not affect it.
 const FAILURES_BEFORE_UNWELL: u32 = 3;
 
 /// A start's requirements on its drone, apart from pool and labels.
@@ -51,9 +52,9 @@ pub struct Rank {
     is_unwell: bool,
     /// The drone would have to download the key's files, or perhaps its code, and cannot use their store.
     lacks_store: bool,
-    /// The drone reads only save format 1, and the key's is unknown. At worst the start fails harmlessly.
+    /// The drone reads only save format 1, and the key's saves may be newer. At worst the start fails.
     may_not_read_saves: bool,
-    /// 0 unless the key just failed on the drone. Later failures weigh more, so the key rotates among drones.
+    /// Nonzero if the key just failed on the drone. Later failures weigh more, so the key rotates drones.
     failed_here: usize,
     /// The drone's disk is low, or may not fit the key's files. This estimate weighs less than a failure.
     lacks_room: bool,
@@ -65,7 +66,7 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Returns true if the drone has no known problem, and ranks as well as `home` apart from the download.
+    /// Returns true if this drone has no known problem and, download aside, ranks as well as `home`.
     pub fn is_worth_a_move_from(self, home: Self) -> bool {
         let with_files = Self { is_away_from_files: false, ..self };
         !self.is_suspect() && with_files <= home
@@ -148,7 +149,7 @@ impl Need {
             }
         }
         let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
-        // Do not retry a demoted drone with a key that has just failed, or with a version on trial.
+        // Never retest a demoted drone with a key that has just failed, or with a version on trial.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
         let demotion = scheduling.demotion(&self.namespace, &start.workload);
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {

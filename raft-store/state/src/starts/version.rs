@@ -2,10 +2,10 @@
 //!
 //! | the current version is | the key starts with |
 //! | --- | --- |
-//! | the one that it has served with last, or it has no files or no such version | the current one |
-//! | an earlier one, after a failed trial or an automatic rollback | its own, until an operator moves it |
+//! | the one that the key last ran successfully; or the key has no files, or never ran one | the current one |
+//! | an earlier one, after a failed trial or an automatic rollback | its last working one, until an operator moves it |
 //! | another one, and the key has its final save | the current one, whose changes are [undone](crate::files::UndoReads) unless it serves |
-//! | another one, and that save is missing or the version has failed twice | its own |
+//! | another one, and the final save is missing or the version has failed twice | its last working one |
 
 use crate::backends::BackendReads;
 use crate::entry::Context;
@@ -31,9 +31,9 @@ pub enum ChoiceKind {
     Current,
     /// The template's current version, which has not worked for this key yet.
     FirstStart,
-    /// The version that the key last served with, because it is newer or the current version has failed.
+    /// The version that last worked for the key, because it is newer or the current version has failed.
     Pinned,
-    /// The version that the key last served with, because its last backend left no final save.
+    /// The version that last worked for the key, because its last backend left no final save.
     Unsaved,
 }
 
@@ -83,7 +83,7 @@ pub impl<R: ReadState> View<R> {
 /// Returns true if the key's files have no complete save, and none is expected.
 fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -> Result<bool, StateError> {
     let Some(record) = view.files(key)? else { return Ok(false) };
-    // Do not fall back to the old version in a restored cluster: a later version may have saved since.
+    // Do not fall back to the key's old version if its record is from a backup: a later one may have saved.
     if view.owned_files_store(&record.store)?.is_none_or(|store| !record.is_current(store.epoch)) {
         return Ok(false);
     }

@@ -34,7 +34,7 @@ pub(crate) fn add_version(
         put_version(cx, name, *number, only);
     }
     if versions.len() >= TEMPLATE_VERSIONS_MAX {
-        // Keep the previous released version, so that failed trials cannot evict the target of a rollback.
+        // Spare the previous released version, so that failed trials leave one to roll back to.
         let is_earlier = |(number, stored): &&(u64, TemplateVersion)| {
             Some(*number) != current && stored.state == VersionState::Released
         };
@@ -63,8 +63,8 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
     Ok(())
 }
 
-/// Deletes the `old` versions, except for up to [`KEYS_VERSIONS_MAX`] that keys last served with. Beyond
-/// that, the oldest without pinned keys go first, since their keys likely work with `current` too.
+/// Deletes the `old` versions, but spares up to [`KEYS_VERSIONS_MAX`] that some key last ran successfully. If
+/// there are more, the oldest without pinned keys go first, since their keys likely work with `current` too.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,

@@ -6,7 +6,7 @@ use super::plan::Plan;
 use crate::common::{CliError, Out};
 use std::path::Path;
 
-/// Serves one `dev kill` command: kills the victim, and restarts it when the command closes its side.
+/// Serves one `dev kill` command: kills the chosen process, and restarts it when the command hangs up.
 ///
 /// `children` are in the plan's order. Write errors are ignored, since they mean that the command exited.
 pub(super) async fn serve(mut command: ControlConnection, plan: &Plan, children: &mut [Running], out: &Out) {

@@ -7,7 +7,7 @@
 //!
 //! `tests/model/src/copies/restore.rs` shows that each of these rules is needed:
 //!
-//! 1. The new cluster starts only while no old controller responds, since it then waits out the old leases.
+//! 1. The new cluster starts only while no old controller responds, so that it can wait out the old leases.
 //! 2. Taking over the file stores waits for every machine that the operator has not given up.
 //! 3. Any loss of saves is listed, and needs consent, before the stores are taken over.
 //! 4. The journal records the new cluster before it starts, so a rerun does not create a second one.

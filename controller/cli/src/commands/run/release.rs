@@ -17,8 +17,8 @@ pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), S
     released.map(drop).map_err(|error| error.to_string())
 }
 
-/// Releases a key when an outage is over. Cluster time stands still until then,
-/// so the key would otherwise block the next command for up to a ttl.
+/// Releases a key once the cluster's outage is over. Cluster time stands still during an outage, so the key
+/// would otherwise block the next command for up to a ttl afterwards.
 ///
 /// Gives up and lets the key expire if no controller responds for `--timeout`: this machine may be cut off.
 pub(super) async fn release_after_outage(client: &Client, held: &ReleaseLock) -> Result<(), String> {

@@ -64,7 +64,7 @@ impl Exchange<'_> {
         })
     }
 
-    /// Responds to the form or the script of the page that [`Self::visit`] has sent.
+    /// Logs the user in, on the request that the page from [`Self::visit`] sends by form or script.
     async fn log_in(&self, jar: Jar, may_switch: bool) -> Result<Response<Bytes>, ProxyError> {
         let new = self.check(&self.access.token).await?;
         if !may_switch && self.previous(&new).await?.is_some() {
@@ -78,8 +78,8 @@ impl Exchange<'_> {
         Ok(response)
     }
 
-    /// Responds to a navigation whose sender a service worker has hidden, with a page that repeats it from
-    /// the key's own origin. The status is 409, which service workers do not cache.
+    /// Responds to a navigation whose origin a service worker has hidden. The response is a page that repeats
+    /// the navigation from the key's own origin. Its status is 409, which service workers do not cache.
     async fn resume(&self) -> Result<Response<Bytes>, ProxyError> {
         // A request without `Referer` may come from the application itself, in an allowed origin's frame.
         let is_anonymous = sender::is_anonymous(self.parts);

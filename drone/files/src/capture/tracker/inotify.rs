@@ -1,4 +1,4 @@
-//! An inotify instance whose watches map to the inodes of a mirror.
+//! An inotify instance whose watches map to the inodes in a tracked directory's in-memory mirror.
 
 use super::mirror::Id;
 use super::pool::WatchPool;

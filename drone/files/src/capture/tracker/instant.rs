@@ -1,7 +1,7 @@
-//! Proves that the mirror matched the directory at one instant, although the writers keep running.
+//! Proves that the in-memory mirror of a directory matched it at one instant, while writers keep running.
 //!
-//! The mirror's stamps were read one after the other. If every change from then on moves a stamp, and a
-//! second refresh finds that none has moved, then all of them were current when that refresh began.
+//! The inodes' stamps (change-revealing metadata) were read one after the other. If every later change alters
+//! a stamp, and a second refresh finds none altered, then all were current when that refresh began.
 
 use super::Tracker;
 use super::dirs::{Dirs, Lookup};
@@ -13,8 +13,8 @@ use crate::transfer::disk::names;
 use holdfast_types::files::WATCHED_ENTRIES_MIN;
 
 impl Tracker {
-    /// Ensures that any later system call that changes an inode moves its stamp. Returns false if that would
-    /// take more than a clock tick, or if the mirror is already stale.
+    /// Ensures that any later system call that changes an inode also changes its timestamps. Returns false if
+    /// that would take more than a clock tick, or if the in-memory mirror is already stale.
     pub fn settle_stamps(&mut self, pace: Pace<'_>) -> Result<bool> {
         if !self.is_complete() {
             return Ok(false);
@@ -27,11 +27,11 @@ impl Tracker {
             stamp.outlast();
             !stamp.is_fresh()
         });
-        // Refresh again: a directory listed in the same tick as its stamp may have changed unnoticed.
+        // Refresh again: a directory listed within a clock tick of a change may hide a second change.
         Ok(are_old && self.is_current(pace)?)
     }
 
-    /// Refreshes the mirror, and returns true if nothing has changed.
+    /// Refreshes the in-memory mirror of the directory, and returns true if nothing has changed.
     pub fn is_current(&mut self, pace: Pace<'_>) -> Result<bool> {
         let moves = self.moves();
         let is_current =
@@ -44,9 +44,9 @@ impl Tracker {
         Ok(is_current)
     }
 
-    /// Waits for renames that the mirror may have seen only half of. Returns false if a directory moved.
+    /// Waits for renames of which only one inotify event was read. Returns false if a directory moved.
     ///
-    /// A rename queues its two events before it unlocks its directories, and a listing waits for that lock.
+    /// A rename queues both events before it unlocks its directories, and listing one waits for that lock.
     fn finish_renames(&mut self) -> Result<bool> {
         if self.renamed_in.is_empty() {
             return Ok(true);

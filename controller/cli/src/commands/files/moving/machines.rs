@@ -23,7 +23,6 @@ const DRAINED: &str = "controller/drained-by-move.json";
 pub(super) struct MovingMachines<'a> {
     client: &'a Client,
     change: Change<'a>,
-    /// The credentials for the target store.
     access: StoreAccess,
 }
 

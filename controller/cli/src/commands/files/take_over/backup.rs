@@ -29,7 +29,7 @@ pub(crate) struct DamagedKey {
 #[derive(Default)]
 pub(crate) struct FillReport {
     pub(crate) damaged: Vec<DamagedKey>,
-    /// A table of keys whose saves in the controllers' replicas may be from a cluster that has diverged.
+    /// A printable table of the keys whose saves in the built-in store may come from a diverged cluster.
     pub(crate) mixed: Option<String>,
 }
 
@@ -61,7 +61,8 @@ pub(crate) async fn fill(
         let named = records.get(&files.names()).into_iter().flat_map(|it| it.checkpoints.values());
         SourceKey { named: named.map(|save| save.id).collect(), ..SourceKey::without_record(files) }
     }));
-    // Copy only the chosen ownership claims: on a rerun, a diverged cluster's would pass for an ancestor's.
+    // Copy only the chosen clusters' claims to own the store. If a diverged cluster's claim were copied, a
+    // rerun would mistake that cluster for an ancestor of this one.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
     let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
@@ -153,7 +154,7 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
     }
     for &id in &of.named {
         match target.complete(id, None, verified(backup)).await {
-            // Skip a damaged save. If no source has it, its name is removed after the take-over.
+            // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
             Ok(_) | Err(FilesError::Damaged(_)) => {}
             Err(error) => return Err(error.into()),
         }
