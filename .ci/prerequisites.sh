@@ -13,8 +13,7 @@
 #   .ci/prerequisites.sh apps     also those, for the applications of the guides, a browser, curl, jq and pgrep,
 #                                 PostgreSQL, and WordPress with MariaDB
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
-#   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL, MariaDB, nginx and perf, for benchmarks
-#   .ci/prerequisites.sh isolation also nftables, nginx and wrk, to measure isolated backends
+#   .ci/prerequisites.sh bench    also etcd, ZooKeeper and nginx, for benchmarks
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
 #   .ci/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
@@ -44,9 +43,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | quick | test | long | demo | lint | deb | deploy | openapi | apps | images | kubernetes | bench | failover | isolation) ;;
+    build | quick | test | long | demo | lint | deb | deploy | openapi | apps | images | kubernetes | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|quick|test|long|demo|lint|deb|deploy|openapi|apps|images|kubernetes|bench|failover|isolation]" >&2
+        echo "usage: .ci/prerequisites.sh [build|quick|test|long|demo|lint|deb|deploy|openapi|apps|images|kubernetes|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -91,16 +90,16 @@ if [[ $mode =~ ^(quick|test|demo)$ ]]; then
     command -v jq >/dev/null || missing+=(jq)
     command -v pgrep >/dev/null || missing+=(procps)
 fi
-if [[ $mode =~ ^(test|apps|isolation)$ ]]; then
+if [[ $mode =~ ^(test|apps)$ ]]; then
     has_admin_program ip || missing+=(iproute2)
     has_admin_program nft || missing+=(nftables)
 fi
-if [[ $mode =~ ^(test|apps|bench)$ ]]; then
+if [[ $mode =~ ^(test|apps)$ ]]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
         || { missing+=(postgresql) && services+=(postgresql.service); }
 fi
 # Without a web server, WordPress's package would bring Apache.
-if [[ $mode =~ ^(test|apps|bench|isolation)$ ]]; then
+if [[ $mode =~ ^(test|apps|bench)$ ]]; then
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
 fi
 if [ "$mode" = lint ]; then
@@ -109,7 +108,7 @@ if [ "$mode" = lint ]; then
     [ -x /usr/bin/tsc ] || missing+=(node-typescript)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [ "$mode" = apps ] || [ "$mode" = bench ]; then
+if [ "$mode" = apps ]; then
     has_admin_program mariadbd || { missing+=(mariadb-server) && services+=(mariadb.service); }
 fi
 if [ "$mode" = apps ]; then
@@ -138,10 +137,6 @@ fi
 if [ "$mode" = bench ]; then
     # This package has no service: that is in zookeeperd.
     [ -e /usr/share/zookeeper/bin/zkServer.sh ] || missing+=(zookeeper)
-    command -v perf >/dev/null || missing+=(linux-perf)
-fi
-if [ "$mode" = bench ] || [ "$mode" = isolation ]; then
-    command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)
 fi
 if [ "$mode" = deb ]; then

@@ -7,13 +7,14 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from harness import PROGRAMS, Access, Cluster, Controller, Drone, Failure, Machine, bootstrap_token, require, wait_until
-from saves_site import WAL_INDEX
+from harness import PROGRAMS, Access, Backend, Cluster, Controller, Drone, Failure, Machine, bootstrap_token, require, wait_until
 
 CONTROLLERS = 3
 #: With TLS each controller has an address and a certificate of its own.
 TLS_HOSTS = [f"127.0.0.{it}" for it in range(1, CONTROLLERS + 1)]
 BUILT_IN = "cluster://"
+#: Saves leave out SQLite's shared memory.
+WAL_INDEX = "db-shm"
 #: Longest wait for gigabytes to be copied.
 BULK_WAIT_S_MAX = 900
 BULK_POLL_S = 0.25
@@ -40,6 +41,14 @@ def make_access(machine: Machine) -> Access:
     return Access(bootstrap_token(machine), ssl.create_default_context(cafile=ca))
 
 
+def copy_of(backend: Backend) -> Path:
+    """The directory in which the backend runs."""
+    for key in backend.drone.directory.glob("files/copies/*/key"):
+        if f'"{backend.key}"' in key.read_text():
+            return key.with_name("data")
+    raise Failure(f"{backend.drone.name} has no copy of {backend.key}")
+
+
 class BuiltInCluster(Cluster):
     """The copies are beside the logs, unless `copies` names their directories."""
 
@@ -47,11 +56,6 @@ class BuiltInCluster(Cluster):
         copies = copies or [machine.directory / f"copy-{number}" for number in range(1, CONTROLLERS + 1)]
         hosts = TLS_HOSTS if access else ()
         super().__init__(machine, CONTROLLERS, hosts=hosts, replicas=copies, access=access, election_timeout=None)
-
-    def follower(self) -> Controller:
-        """One that `api` does not lead to."""
-        leader = self.leader()
-        return next(it for it in reversed(self.members) if it is not leader and it.http.port != self.api.port)
 
     def add_drone_on(self, name: str, store: str, **variables: str) -> Drone:
         inherited = self.machine.variables

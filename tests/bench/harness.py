@@ -1,7 +1,6 @@
 """Starts clusters for the tests and benchmarks in Python. PROGRAMS=DIR selects another build than target/release."""
 
-import hashlib
-import hmac
+import argparse
 import http.client
 import json
 import os
@@ -12,13 +11,11 @@ import shlex
 import shutil
 import signal
 import socket
-import sqlite3
 import ssl
 import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
@@ -29,36 +26,13 @@ from process_tree import killing_leftovers
 
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = Path(os.environ.get("PROGRAMS") or ROOT / "target/release").resolve()
-TOOLS = ROOT / "target/tools/bench-files"
-PACKAGES = {"minio": "minio-server", "restic": "restic", "litestream": "litestream"}
-CLUSTER, BUCKET, REGION = "bench.test", "bench", "us-east-1"
+CLUSTER, BUCKET = "bench.test", "bench"
 
-MB, MIB = 1_000_000, 1 << 20
 #: Longest wait for anything.
 WAIT_S_MAX = 120
 #: A drone may take 36 s to terminate its backends.
 STOP_S_MAX = 45
 
-#: Four rows fill a page of SQLite.
-ROW_BYTES = 1_000
-
-#: The program of every backend. It imports little, so that its start varies little. A GET returns the digest of its file.
-BACKEND = """
-import _socket, posix
-server = _socket.socket()
-server.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, 1)
-server.bind(("127.0.0.1", int(posix.environ[b"PORT"])))
-server.listen(16)
-while True:
-    client, body = _socket.socket(fileno=server._accept()[0]), b""
-    if client.recv(4096).startswith(b"GET"):
-        import hashlib
-        with open("db", "rb") as file:
-            body = hashlib.file_digest(file, "sha256").hexdigest().encode()
-    client.sendall(b"HTTP/1.1 200 OK\\r\\nconnection: close\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (len(body), body))
-    client.close()
-"""
-BACKEND_COMMAND = (sys.executable, "-I", "-S", "-c", BACKEND)
 #: No periodic save may do a part of the work of the save that is measured, the one after the backend's end.
 SAVED_AT_END = {"every_seconds": 86_400}
 
@@ -98,24 +72,14 @@ def wait_until(what: str, is_done: Callable[[], object]) -> Any:
     raise Failure(f"waited {WAIT_S_MAX} s for {what}{error}")
 
 
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError(f"must be at least 1, got {text}")
+    return int(text)
+
+
 def say(text: str) -> None:
     print(time.strftime("%T"), text, file=sys.stderr, flush=True)
-
-
-def digest(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
-
-
-def make_database(path: Path, size: int) -> None:
-    with closing(sqlite3.connect(path, isolation_level=None)) as database:
-        database.execute("CREATE TABLE rows (id INTEGER PRIMARY KEY, value BLOB)")
-        database.execute(
-            "WITH RECURSIVE ids(id) AS (SELECT 1 UNION ALL SELECT id + 1 FROM ids WHERE id < ?) "
-            "INSERT INTO rows SELECT id, randomblob(?) FROM ids",
-            (size // 1024, ROW_BYTES),
-        )
-        database.execute("PRAGMA journal_mode = WAL")
 
 
 # --- Processes and HTTP.
@@ -193,10 +157,6 @@ def stop(process: "subprocess.Popen[bytes]") -> None:
     process.wait()
 
 
-def memory_mib(pid: int, field: str) -> float:
-    return int(Path(f"/proc/{pid}/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
-
-
 class Access(NamedTuple):
     """For a cluster with access tokens. With `tls`, the machine's certs/ has a certificate for each controller's host."""
 
@@ -256,70 +216,6 @@ class Http:
         return json.load(self.open(method, path, data, {"content-type": "application/json"}))
 
 
-# --- The store.
-
-
-def install_tools() -> None:
-    if all((TOOLS / "bin" / program).exists() for program in PACKAGES):
-        return
-    require(shutil.which("micromamba"), "micromamba is missing. Install it, so that MinIO, restic and Litestream can be fetched.")
-    flags = ["--yes", "--quiet", "--prefix", str(TOOLS), "--override-channels", "-c", "conda-forge"]
-    subprocess.run(["micromamba", "create", *flags, *PACKAGES.values()], stdout=sys.stderr, check=True)
-
-
-class Minio:
-    def __init__(self, machine: Machine) -> None:
-        self.http, self.key, self.secret = Http(machine.free_port()), "bench", secrets.token_hex(16)
-        self.address = f"127.0.0.1:{self.http.port}"
-        machine.start(
-            "minio",
-            *(TOOLS / "bin/minio", "server", "--address", self.address, "--certs-dir", "certs", "minio"),
-            MINIO_ROOT_USER=self.key,
-            MINIO_ROOT_PASSWORD=self.secret,
-            MINIO_SITE_REGION=REGION,
-            MINIO_UPDATE="off",
-            MINIO_CALLHOME_ENABLE="off",
-            MINIO_BROWSER="off",
-        )
-        machine.variables |= {
-            "AWS_ACCESS_KEY_ID": self.key,
-            "AWS_SECRET_ACCESS_KEY": self.secret,
-            "AWS_ENDPOINT": f"http://{self.address}",
-            "AWS_ALLOW_HTTP": "true",
-            "AWS_REGION": REGION,
-            "AWS_DEFAULT_REGION": REGION,
-            "AWS_EC2_METADATA_DISABLED": "true",
-        }
-        wait_until("MinIO", lambda: self.open("PUT", "").read() == b"")
-
-    def open(self, method: str, name: str, query: str = "", body: bytes | None = None) -> http.client.HTTPResponse:
-        """Signs by AWS Signature Version 4. `query` must be sorted and escaped."""
-        path, now = f"/{BUCKET}/{name}", time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-        headers = {"host": self.address, "x-amz-content-sha256": "UNSIGNED-PAYLOAD", "x-amz-date": now}
-        names, scope = ";".join(headers), f"{now[:8]}/{REGION}/s3/aws4_request"
-        lines = [method, path, query, *(f"{name}:{value}" for name, value in headers.items()), "", names, "UNSIGNED-PAYLOAD"]
-        request_digest = hashlib.sha256("\n".join(lines).encode()).hexdigest()
-        signature = f"AWS4{self.secret}".encode()
-        for part in (*scope.split("/"), f"AWS4-HMAC-SHA256\n{now}\n{scope}\n{request_digest}"):
-            signature = hmac.digest(signature, part.encode(), "sha256")
-        headers["authorization"] = (
-            f"AWS4-HMAC-SHA256 Credential={self.key}/{scope}, SignedHeaders={names}, Signature={signature.hex()}"
-        )
-        return self.http.open(method, f"{path}?{query}" if query else path, body, headers)
-
-    def download(self, name: str, write: Callable[[memoryview], object]) -> None:
-        response, buffer = self.open("GET", name), memoryview(bytearray(MIB))
-        while count := response.readinto(buffer):
-            write(buffer[:count])
-
-    def sizes(self, prefix: str) -> dict[str, int]:
-        listing = ElementTree.parse(self.open("GET", "", f"list-type=2&prefix={prefix.replace('/', '%2F')}"))
-        return {it.findtext("{*}Key", ""): int(it.findtext("{*}Size", "")) for it in listing.findall("{*}Contents")}
-
-    def added_bytes(self, prefix: str, before: dict[str, int]) -> int:
-        return sum(size for name, size in self.sizes(prefix).items() if name not in before)
-
-
 # --- Holdfast.
 
 
@@ -352,19 +248,6 @@ class Drone:
             raise Failure(f"{self.name} has no metric files_{name}")
         return int(found[1])
 
-    def is_at_rest(self) -> bool:
-        """Whether every copy is saved and synced, and every outdated one deleted."""
-        notes = [json.loads(path.read_text()) for path in self.directory.glob("files/copies/*/note")]
-        return all(note["is_synced"] and not note["opened"] for note in notes) and not any(self.directory.glob("files/incoming/*"))
-
-    @contextmanager
-    def memory_growth(self, growths_mib: list[float]) -> Iterator[None]:
-        # This resets VmHWM to VmRSS.
-        Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
-        before = memory_mib(self.process.pid, "VmRSS")
-        yield
-        growths_mib.append(memory_mib(self.process.pid, "VmHWM") - before)
-
 
 class Backend:
     """Wakes a key on a drone, and waits until it is ready. `first` is a shell command that runs before the program.
@@ -380,7 +263,7 @@ class Backend:
         *,
         files: object = SAVED_AT_END,
         first: str = "",
-        command: Sequence[str] = BACKEND_COMMAND,
+        command: Sequence[str],
         **settings: object,
     ) -> None:
         self.api, self.key, self.drone, self.files = api, key, drone, bool(files)
@@ -394,7 +277,6 @@ class Backend:
         watcher = api.another()
         for connection in (api, watcher):
             connection.open("GET", "/pub/health").read()
-        began = time.perf_counter()
         self.connected = api.post("/ctrl/connect", self.request)
         with closing(watcher.connection):
             for line in watcher.open("GET", f"/pub/b/{self.connected['backend_id']}/status-stream"):
@@ -405,34 +287,12 @@ class Backend:
                         break
             else:
                 raise Failure(f"the status stream of {key} ended before it was ready")
-            self.wake_ms = (time.perf_counter() - began) * 1_000
         is_as_asked = self.connected["spawned"] and self.connected["drone"] == drone.name
         has_files = bool(self.connected.get("files"))
         require(is_as_asked and has_files == self.files, f"{key} was not started as asked: {self.connected}")
 
     def port(self) -> int:
         return int(self.api.post("/ctrl/connect", self.request)["address"].rsplit(":", 1)[1])
-
-    def digest(self) -> str:
-        return Http(self.port()).open("GET", "/").read().decode()
-
-    def verify(self, expected: str) -> None:
-        require(self.digest() == expected, f"{self.key} has wrong data on {self.drone.name}")
-
-    def saved_bytes(self) -> int:
-        """The size of this backend's own save, or 0 before it is committed."""
-        info = self.api.get(f"/ctrl/key/files?name={self.key}")
-        is_saved = info["state"] == "saved" and int(info["head"]["id"].split("-")[1]) == self.connected["fencing_token"]
-        return int(info["head"]["bytes"]) if is_saved else 0
-
-    def end(self) -> None:
-        backend = self.connected["backend_id"]
-        self.api.post(f"/ctrl/b/{backend}/soft-terminate", {})
-        wait_until(f"the end of {self.key}", lambda: self.api.get(f"/pub/b/{backend}/status")["status"] == "terminated")
-        if self.files:
-            # A backend that has changed nothing makes no save of its own.
-            wait_until(f"the save of {self.key}", lambda: self.api.get(f"/ctrl/key/files?name={self.key}")["state"] == "saved")
-            wait_until(f"{self.drone.name} to sync its copies", self.drone.is_at_rest)
 
 
 class Controller:
@@ -508,9 +368,6 @@ class Cluster:
 
 # --- The report. A row's last cell says whether its bar is met.
 
-#: The samples of each figure.
-Samples = defaultdict[str, list[float]]
-
 
 def print_row(what: str, cells: list[str], bar: str = "", met: list[bool] | None = None) -> None:
     cells = [cell if is_met else f"**{cell}**" for cell, is_met in zip(cells, met or [True] * len(cells), strict=True)]
@@ -523,6 +380,5 @@ def print_head(what: str, columns: list[str]) -> None:
 
 
 def print_setup(machine: Machine, controllers: int, repeat: int) -> None:
-    versions = [path.stem.rsplit("-", 1)[0] for name in PACKAGES.values() for path in TOOLS.glob(f"conda-meta/{name}-*.json")]
     version = machine.run(PROGRAMS / "holdfast-drone", "--version").strip()
-    print(f"{', '.join([version, *versions])}; cores: {os.cpu_count()}, controllers: {controllers}, repetitions: {repeat}")
+    print(f"{version}; cores: {os.cpu_count()}, controllers: {controllers}, repetitions: {repeat}")

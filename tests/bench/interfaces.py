@@ -12,12 +12,11 @@ import time
 import traceback
 from pathlib import Path
 
-from harness import PROGRAMS, ROOT, require, require_programs, run_main, say, temporary_machine
+from harness import PROGRAMS, ROOT, positive, require, require_programs, run_main, say, temporary_machine
 from interfaces_keys import measure_listings, measure_recovery, measure_watches
 from interfaces_locks import measure_handover, measure_successor, measure_tasks, measure_tasks_with_tls, measure_waiter
 from interfaces_proxy import measure_handshakes, measure_websockets
 from interfaces_turns import TABLE_HEAD, Bench
-from saves_site import positive
 
 ROWS = {
     "tasks": measure_tasks,

@@ -13,8 +13,9 @@ from interfaces_clients import in_node
 from interfaces_servers import Endpoint, Holdfast
 from interfaces_turns import Bench, Costs
 from process_tree import cpu_s
-from saves_site import SETTLE_S
 
+#: A drone reads a file again that had changed just before it was read. After this time it trusts the file's times.
+SETTLE_S = 0.3
 #: Returns a WebSocket's bytes as they come, since neither proxy looks into the frames.
 ECHO = """
 import os, socketserver

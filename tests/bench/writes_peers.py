@@ -1,22 +1,22 @@
-"""A saved write, compared with a put to etcd and with Litestream."""
+"""A saved write, compared with a put to etcd."""
 
 import argparse
 import itertools
 import os
 from pathlib import Path
 
-from built_in_site import BUILT_IN, CONTROLLERS, BuiltInCluster
-from built_in_writes import writer_factory
-from harness import CLUSTER, Failure, Http, Machine, Minio, require, wait_until
-from saves_site import settle
-from saves_writes import DATABASE_BYTES, SyncedByLitestream
+from built_in_site import CONTROLLERS
+from harness import Failure, Http, Machine, require, wait_until
 from writes_grpc import GrpcLoad, put
-from writes_load import Load, post
-from writes_site import APPENDED_BYTES, KEYS, Appenders, print_ratio, take_turns, writes_to
+from writes_load import Load
+from writes_site import APPENDED_BYTES, KEYS, Appenders, print_ratio, take_turns
 
 #: One client's turns are short and many, since the machine's speed varies.
 SHORT_TURN_S = 0.3
 SHORT_TURNS_PER_REPEAT = 3
+#: The bars, as Holdfast's figure divided by etcd's.
+TIME_RATIO_MAX = 2.5
+RATE_RATIO_MIN = 0.25
 
 
 class Etcd:
@@ -47,8 +47,8 @@ class Etcd:
         return GrpcLoad(self.leader().port, [itertools.repeat(it) for it in puts], is_shared=is_shared)
 
 
-def measure_etcd(machine: Machine, args: argparse.Namespace, *, as_installed: bool = False) -> None:
-    etcd, site = Etcd(machine, args.etcd), Appenders(machine, KEYS, as_installed=as_installed)
+def measure_etcd(machine: Machine, args: argparse.Namespace) -> None:
+    etcd, site = Etcd(machine, args.etcd), Appenders(machine, KEYS)
     one, etcd_one = site.load(1), etcd.load(1)
     take_turns([one, etcd_one], SHORT_TURNS_PER_REPEAT * args.repeat, SHORT_TURN_S)
     many = site.load(KEYS)
@@ -58,25 +58,9 @@ def measure_etcd(machine: Machine, args: argparse.Namespace, *, as_installed: bo
     writes, saves = len(one.times_ms + many.times_ms), site.drone.counter("saves")
     require(saves >= writes, f"{writes} writes were acknowledged after only {saves} saves")
 
-    # etcd has neither TLS nor tokens, so that comparison has no bar.
-    how, time_max, rate_min = (" as installed", None, None) if as_installed else ("", 2.5, 0.25)
-    what = f"one client's append{how}, ms; a put to {etcd.name}"
-    print_ratio(what, one.median_ms(), etcd_one.median_ms(), at_most=time_max)
+    what = f"one client's append, ms; a put to {etcd.name}"
+    print_ratio(what, one.median_ms(), etcd_one.median_ms(), at_most=TIME_RATIO_MAX)
     fastest = max(etcd_many.values(), key=Load.rate)
     for connections, load in etcd_many.items():
-        what = f"{KEYS} keys at once{how}, per second; {etcd.name} on {connections}"
-        print_ratio(what, many.rate(), load.rate(), at_least=rate_min if load is fastest else None)
-
-
-def measure_sqlite(machine: Machine, args: argparse.Namespace) -> None:
-    store, cluster = Minio(machine), BuiltInCluster(machine)
-    writer = writer_factory(cluster, DATABASE_BYTES)(cluster.add_drone_on("dr-a", BUILT_IN))
-    litestream = SyncedByLitestream(machine, store, machine.directory / "rows").target
-    settle(writer.target)
-    settle(litestream)
-    ours = Load(writer.target.http.port, [writes_to(writer.backend)])
-    theirs = Load(litestream.http.port, [itertools.repeat(post(CLUSTER, "/"))])
-    take_turns([ours, theirs], SHORT_TURNS_PER_REPEAT * args.repeat, SHORT_TURN_S)
-    writer.verify()
-    what = "one SQLite row in WAL mode, ms; Litestream's `sync -wait`"
-    print_ratio(what, ours.median_ms(), theirs.median_ms(), at_most=1)
+        what = f"{KEYS} keys at once, per second; {etcd.name} on {connections}"
+        print_ratio(what, many.rate(), load.rate(), at_least=RATE_RATIO_MIN if load is fastest else None)

@@ -1,4 +1,4 @@
-"""What the parts of writes.py share: keys that append to a file, turns, and the rows of the table."""
+"""For writes.py: keys that append to a file, turns, and the rows of the table."""
 
 import itertools
 import os
@@ -7,9 +7,8 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
 
-from built_in_site import BUILT_IN, BuiltInCluster, make_access
-from harness import CLUSTER, PROGRAMS, Backend, Machine, print_head, print_row
-from saves_site import Target, copy_of
+from built_in_site import BUILT_IN, BuiltInCluster, copy_of
+from harness import CLUSTER, Backend, Http, Machine, print_head, print_row, wait_until
 from writes_load import Load, post
 
 KEYS = 32
@@ -29,37 +28,21 @@ def writes_to(backend: Backend) -> Iterator[bytes]:
 
 
 class Appenders:
-    """A cluster with the built-in store, whose keys run writes_appender.c.
+    """A cluster with the built-in store, whose keys run writes_appender.c."""
 
-    `as_installed` adds TLS and tokens, and puts the drone and the proxy beside a follower.
-    """
-
-    def __init__(self, machine: Machine, keys: int, *, as_installed: bool = False, first: str = "") -> None:
-        access = make_access(machine) if as_installed else None
-        self.cluster = cluster = BuiltInCluster(machine, access=access)
-        drone_variables, proxy_variables = {}, {}
-        if as_installed:
-            near = cluster.follower().http
-            cluster.urls = ",".join(dict.fromkeys([near.url, *cluster.urls.split(",")]))
-            drone_variables = self.make_token("drone", "--drone", "dr-a") | {"HOLDFAST_IP": near.host}
-            proxy_variables = self.make_token("proxy")
-        self.drone = cluster.add_drone_on("dr-a", BUILT_IN, **drone_variables)
-        self.proxy_port = cluster.start_proxy(**proxy_variables)
+    def __init__(self, machine: Machine, keys: int) -> None:
+        self.cluster = cluster = BuiltInCluster(machine)
+        self.drone = cluster.add_drone_on("dr-a", BUILT_IN)
+        self.proxy_port = cluster.start_proxy()
         command = [build_appender(machine)]
         self.backends = [
-            Backend(cluster.api, f"key-{number}", self.drone, files=True, first=first, command=command)
+            Backend(cluster.api, f"key-{number}", self.drone, files=True, command=command)
             for number in range(keys)
         ]
-        self.target = Target(machine, self.proxy_port, f"/{self.backends[0].connected['token']}/")
+        proxy = Http(self.proxy_port)
+        path = f"/{self.backends[0].connected['token']}/"
+        wait_until("the proxy", lambda: proxy.open("GET", path, headers={"host": CLUSTER}).read() == b"")
         cluster.wait_complete()
-
-    def make_token(self, role: str, *flags: str) -> dict[str, str]:
-        machine = self.cluster.machine
-        file = machine.directory / f"{role}.token"
-        file.touch(0o600)
-        command = ["--controller", self.cluster.urls, "tokens", "create", role, "--role", role, *flags]
-        file.write_text(machine.run(PROGRAMS / "holdfast", *command))
-        return {"HOLDFAST_TOKEN_FILE": str(file)}
 
     def load(self, keys: int) -> Load:
         return Load(self.proxy_port, [writes_to(backend) for backend in self.backends[:keys]])
@@ -87,15 +70,6 @@ def print_head_once() -> None:
 
 def rounded(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
-
-
-def print_figure(what: str, value: float, *, under: float | None = None) -> None:
-    print_head_once()
-    cells = [rounded(value), "", ""]
-    if under is None:
-        print_row(what, cells)
-    else:
-        print_row(what, cells, f"under {rounded(under)}", [value < under, True, True])
 
 
 def print_ratio(

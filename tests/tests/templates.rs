@@ -1,7 +1,7 @@
 //! Keys that start themselves, on real controllers, drones and proxies.
 //!
 //! CI runs each scenario small and without time limits. The ignored tests run them at full size, print the figures and
-//! check them: `make bench NAME=templates`.
+//! check them: `make test-soak`.
 
 mod admin;
 mod cold_start;

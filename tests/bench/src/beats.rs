@@ -1,4 +1,4 @@
-//! The command that runs under a key in `bench takeover` and `bench bars`, and what its output proves.
+//! The command that runs under a key in `bench takeover`, and what its output proves.
 //!
 //! Each command appends the time of its start and the present time to the file of its key. All hosts are network namespaces of
 //! one machine, so all commands read the same `CLOCK_BOOTTIME`.
@@ -105,18 +105,6 @@ impl Beats {
             sleep(BEAT_EVERY).await;
         }
         problem(format!("no command of the key {} has started within {SHORT:?}", self.key))
-    }
-
-    /// Returns whether the first command still runs, and is the only one that has ever run.
-    pub async fn is_undisturbed(&self) -> bool {
-        let asked_ms = boot_ms();
-        while boot_ms() < asked_ms + SILENT_MS {
-            sleep(BEAT_EVERY).await;
-            if matches!(self.lives()[..], [only] if only.last_ms >= asked_ms) {
-                return true;
-            }
-        }
-        false
     }
 }
 

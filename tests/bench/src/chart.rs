@@ -21,7 +21,6 @@ fn colour_of(system: System) -> &'static str {
         System::Holdfast => 0,
         System::Etcd | System::Etcd35 => 1,
         System::Zookeeper => 2,
-        System::Postgres => 3,
     })
 }
 

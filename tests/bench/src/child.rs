@@ -3,41 +3,26 @@
 use crate::problem::{During, Result, problem};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, User, geteuid};
+use nix::unistd::Pid;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-
-/// The user for servers that refuse to run as root. Debian's package creates it.
-const UNPRIVILEGED: &str = "postgres";
 
 /// A running server.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
     log: PathBuf,
-    /// The signal that ends it: a postmaster must not be killed before its children.
+    /// The signal that ends it.
     stop: Signal,
 }
 
-/// Returns the user for a server that refuses to run as root, or `None` if this process is not root.
-pub fn unprivileged() -> Result<Option<User>> {
-    if !geteuid().is_root() {
-        return Ok(None);
-    }
-    let user = User::from_name(UNPRIVILEGED).during("looking for the user postgres")?;
-    user.during("there is no user postgres (.ci/prerequisites.sh bench)").map(Some)
-}
-
-/// Makes a command that runs as `user`, without the environment variables that begin with `prefix`.
-pub fn command(program: &Path, user: Option<&User>, prefix: &str) -> Command {
+/// Makes a command without the environment variables that begin with `prefix`.
+pub fn command(program: &Path, prefix: &str) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with(prefix)) {
         command.env_remove(name);
-    }
-    if let Some(user) = user {
-        command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
     }
     command.stdin(Stdio::null());
     command

@@ -1,4 +1,4 @@
-//! `bench compare`: Holdfast, etcd, ZooKeeper and PostgreSQL in turn, in one run.
+//! `bench compare`: Holdfast, etcd and ZooKeeper in turn, in one run.
 //!
 //! Only one system is under load at a time. Every measurement has a fresh cluster, so that none inherits another's keys, caches
 //! or compactions. ZooKeeper is the exception: its one warmed cluster idles between its turns. Each turn measures all rows, so
@@ -14,7 +14,7 @@ use crate::problem::{During, Result, problem, write_json};
 use crate::report::{Case, Operation, Row, System};
 use crate::summary::{self, first_line};
 use crate::usage::Steal;
-use crate::{etcd, holdfast, postgres, zookeeper};
+use crate::{etcd, holdfast, zookeeper};
 use holdfast_api::limits::RENEW_KEYS_MAX;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -70,9 +70,6 @@ pub struct Options {
     /// Seconds of load that ZooKeeper gets before the first turn
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
     jvm_warm_up_seconds: u64,
-    /// Connections that the clients of PostgreSQL share
-    #[arg(long, default_value_t = 20, value_parser = positive)]
-    postgres_connections: usize,
     /// Drones that take the backends of connects
     #[arg(long, default_value_t = 12, value_parser = positive)]
     drones: usize,
@@ -102,7 +99,7 @@ impl Options {
     }
 
     async fn cluster(&self) -> Result<holdfast::Cluster> {
-        holdfast::Cluster::start(self.election_timeout.as_deref(), &[]).await
+        holdfast::Cluster::start(self.election_timeout.as_deref()).await
     }
 
     fn etcd(&self, system: System) -> &Path {
@@ -122,7 +119,6 @@ impl Options {
                 first_line("java", &["--version"]),
                 self.jvm_warm_up_seconds
             ),
-            System::Postgres => first_line(postgres::programs()?.join("postgres"), &["--version"]),
         })
     }
 
@@ -148,18 +144,13 @@ impl Options {
 
     fn temp_dir(&self) -> Result<TempDir> {
         std::fs::create_dir_all(&self.dir).during(self.dir.display())?;
-        let dir =
-            tempfile::Builder::new().prefix("bench-").tempdir_in(&self.dir).during(self.dir.display())?;
-        // PostgreSQL does not run as root and must be able to enter it.
-        let open = std::os::unix::fs::PermissionsExt::from_mode(0o755);
-        std::fs::set_permissions(dir.path(), open).during(dir.path().display())?;
-        Ok(dir)
+        tempfile::Builder::new().prefix("bench-").tempdir_in(&self.dir).during(self.dir.display())
     }
 }
 
 /// Starts drones that take backends and renew their keys.
 async fn start_drones(cluster: &holdfast::Cluster, options: &Options) -> Result<Fleet> {
-    let rounds = Rounds { every: options.renew_every(), batch: RENEW_KEYS_MAX, end_after: None };
+    let rounds = Rounds { every: options.renew_every(), batch: RENEW_KEYS_MAX };
     let fleet = Fleet::start(cluster, options.drones, rounds, options.holdfast_place);
     cluster.wait_ready("", options.holdfast_place).await?;
     Ok(fleet)
@@ -281,18 +272,6 @@ async fn measure_etcd(case: Case, options: &Options) -> Result<Measured> {
     })
 }
 
-async fn measure_postgres(Case { operation, clients, .. }: Case, options: &Options) -> Result<Measured> {
-    let dir = options.temp_dir()?;
-    let database = postgres::Database::start(dir.path(), options.drones).await?;
-    Ok(if operation == Operation::Acquire {
-        let load = database.acquirers(clients, options.postgres_connections).await?;
-        load::run(load, options.span(), &database.servers()).await?.0
-    } else {
-        let load = database.renewers(clients, RENEW_KEYS, options.postgres_connections).await?;
-        load::run(load, options.span(), &database.servers()).await?.0
-    })
-}
-
 /// The one ZooKeeper cluster of a run, and what it costs while the other systems are measured. Stopping its processes meanwhile
 /// would end its quorum, because their timeouts count the pause.
 struct WarmZookeeper {
@@ -338,7 +317,6 @@ async fn measure(case: Case, zookeeper: &mut Option<WarmZookeeper>, options: &Op
     match case.system {
         System::Holdfast => measure_holdfast(case, options).await,
         System::Etcd | System::Etcd35 => measure_etcd(case, options).await,
-        System::Postgres => measure_postgres(case, options).await,
         System::Zookeeper => {
             let warm = match zookeeper {
                 Some(warm) => warm,

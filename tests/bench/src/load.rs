@@ -104,27 +104,9 @@ impl Times {
         self.0.add(&other.0).during("adding histograms")
     }
 
-    /// Returns the number of requests.
-    pub fn count(&self) -> u64 {
-        self.0.len()
-    }
-
     /// Returns the time, in microseconds, within which this share of the requests was answered; 1.0 gives the longest.
     pub fn quantile_us(&self, share: f64) -> u64 {
         self.0.value_at_quantile(share)
-    }
-
-    /// Returns the same in milliseconds.
-    pub fn quantile_ms(&self, share: f64) -> f64 {
-        float(self.quantile_us(share)) / 1000.0
-    }
-}
-
-impl FromIterator<Duration> for Times {
-    fn from_iter<T: IntoIterator<Item = Duration>>(all: T) -> Self {
-        let mut times = Self::default();
-        all.into_iter().for_each(|time| times.add(time));
-        times
     }
 }
 
@@ -240,11 +222,11 @@ mod tests {
 
     #[test]
     fn quantiles_are_exact_to_three_digits() {
-        let times: Times = (1..=100).map(Duration::from_millis).collect();
-        assert_eq!(times.count(), 100);
-        for (share, expected) in [(0.5, 50.0), (0.99, 99.0), (1.0, 100.0)] {
-            let found = times.quantile_ms(share);
-            assert!((found - expected).abs() <= expected / 1000.0, "{share}: {found}");
+        let mut times = Times::default();
+        (1..=100).for_each(|ms| times.add(Duration::from_millis(ms)));
+        for (share, expected_us) in [(0.5, 50_000), (0.99, 99_000), (1.0, 100_000)] {
+            let found_us = times.quantile_us(share);
+            assert!(found_us.abs_diff(expected_us) <= expected_us / 1000, "{share}: {found_us}");
         }
         assert_eq!(Times::default().quantile_us(0.5), 0);
     }
@@ -275,7 +257,7 @@ mod tests {
         let begin = Instant::now();
         let (client, tally) = one(Renewing(0), begin, begin + Duration::from_millis(20)).await.unwrap();
         assert_eq!(tally.all_ops, client.0.div_ceil(2));
-        assert_eq!(tally.times.count(), tally.ops);
+        assert_eq!(tally.times.0.len(), tally.ops);
     }
 
     struct Failing;

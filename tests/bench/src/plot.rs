@@ -1,27 +1,6 @@
-//! Plots as SVG: panels with logarithmic axes, and the three panels of `bench million`.
+//! The logarithmic axis of a plot.
 
-use crate::load::float;
-use crate::million::Report;
-use holdfast_tests::svg::{Svg, colour};
-
-const WIDTH: f64 = 860.0;
-const PANEL_HEIGHT: f64 = 220.0;
-const LEFT: f64 = 80.0;
-const RIGHT: f64 = 200.0;
-const TOP: f64 = 50.0;
-const GAP: f64 = 60.0;
-
-/// A line of a panel.
-struct Series {
-    name: String,
-    points: Vec<(f64, f64)>,
-}
-
-/// Lines that share a vertical axis.
-struct Panel {
-    title: &'static str,
-    series: Vec<Series>,
-}
+use holdfast_tests::svg::Svg;
 
 /// Formats a number as 1 k, 10 k or 1 M.
 fn short(value: f64) -> String {
@@ -70,88 +49,6 @@ impl LogAxis {
             svg.text((self.at(tick), bottom + 16.0), "middle", &short(tick));
         }
     }
-}
-
-fn panel(svg: &mut Svg, top: f64, x: &LogAxis, panel: &Panel) {
-    let (right, bottom) = (WIDTH - RIGHT, top + PANEL_HEIGHT);
-    let values = panel.series.iter().flat_map(|series| series.points.iter().map(|point| point.1));
-    let y = LogAxis::around(values, (bottom, top));
-    svg.text((LEFT, top - 10.0), "start", panel.title);
-    x.draw(svg, top, bottom);
-    for tick in y.ticks() {
-        svg.line([(LEFT, y.at(tick)), (right, y.at(tick))], "#ddd");
-        svg.text((LEFT - 8.0, y.at(tick) + 4.0), "end", &short(tick));
-    }
-    svg.line([(LEFT, top), (LEFT, bottom), (right, bottom)], "#333");
-    for (number, series) in panel.series.iter().enumerate() {
-        let points = || series.points.iter().map(|point| (x.at(point.0), y.at(point.1)));
-        svg.line(points(), colour(number));
-        points().for_each(|point| svg.mark(point, number));
-    }
-    svg.legend((right, top), panel.series.iter().map(|series| series.name.as_str()));
-}
-
-fn panels(report: &Report) -> Vec<Panel> {
-    let fill = |name: &str, value: fn(&crate::million::Filled) -> f64| Series {
-        name: name.to_owned(),
-        points: report.fill.iter().map(|row| (float(row.keys), value(row))).collect(),
-    };
-    let hold = |name: &str, value: fn(&crate::million::Holding) -> f64| Series {
-        name: name.to_owned(),
-        points: report.hold.iter().map(|row| (float(row.keys), value(row))).collect(),
-    };
-    vec![
-        Panel {
-            title: "operations per second",
-            series: vec![
-                fill("connects, 64 clients", |row| row.connects_per_s),
-                hold("renewals while held", |row| row.renewals_per_s),
-            ],
-        },
-        Panel {
-            title: "time of a connect, ms",
-            series: vec![
-                fill("p50, 64 clients", |row| row.p50_ms),
-                fill("p99, 64 clients", |row| row.p99_ms),
-                hold("p50 while held", |row| row.p50_ms),
-                hold("p99 while held", |row| row.p99_ms),
-            ],
-        },
-        Panel {
-            title: "largest resident memory of a controller, MiB; CPU of all three, % of a core",
-            series: vec![
-                hold("MiB", |row| float(row.resident_bytes >> 20)),
-                hold("CPU %", |row| row.controllers_cpu * 100.0),
-            ],
-        },
-    ]
-}
-
-/// Draws the result of a run.
-pub fn svg(report: &Report) -> String {
-    let title = format!(
-        "Three controllers, {} drones and the load on {} cores, over the number of keys held",
-        report.drones, report.cores
-    );
-    draw(&title, panels(report))
-}
-
-/// Draws the panels that have points, one below the other.
-fn draw(title: &str, panels: Vec<Panel>) -> String {
-    let panels: Vec<Panel> = panels
-        .into_iter()
-        .filter(|panel| panel.series.iter().any(|series| !series.points.is_empty()))
-        .collect();
-    let keys = panels.iter().flat_map(|p| &p.series).flat_map(|s| &s.points).map(|point| point.0);
-    let x = LogAxis::around(keys, (LEFT, WIDTH - RIGHT));
-    let mut svg = Svg::default();
-    svg.text((LEFT, 20.0), "start", title);
-    let mut top = TOP;
-    for one in &panels {
-        panel(&mut svg, top, &x, one);
-        top += PANEL_HEIGHT + GAP;
-    }
-    svg.finish(WIDTH, top + 20.0)
 }
 
 #[cfg(test)]

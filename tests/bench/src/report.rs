@@ -2,7 +2,6 @@
 
 use crate::load::{Measured, float};
 use crate::place::Connections;
-use crate::problem::{Result, problem};
 use crate::results::median_and_max;
 use clap::ValueEnum;
 use serde::Serialize;
@@ -17,7 +16,6 @@ pub enum System {
     Etcd,
     Etcd35,
     Zookeeper,
-    Postgres,
 }
 
 /// What its clients do.
@@ -112,7 +110,6 @@ impl Case {
             System::Holdfast => matches!(self.operation, Acquire | Lock | Lookup | LookupTemplate),
             System::Etcd | System::Etcd35 => self.clients > 1,
             System::Zookeeper => self.clients > 1 && self.operation == Acquire,
-            System::Postgres => false,
         }
     }
 
@@ -123,13 +120,12 @@ impl Case {
             System::Etcd => "etcd 3.4",
             System::Etcd35 => "etcd 3.5",
             System::Zookeeper => "ZooKeeper",
-            System::Postgres => "PostgreSQL",
         };
         let request = match (self.operation, self.system) {
             (Operation::Lookup, System::Holdfast) => "connect to a held key",
             (Operation::Lookup, _) => "linearizable read",
             (Operation::LookupTemplate, _) => "held key by template, with a token",
-            (Operation::Acquire, System::Holdfast | System::Postgres) => "connect to a free key",
+            (Operation::Acquire, System::Holdfast) => "connect to a free key",
             (Operation::Acquire, System::Zookeeper) => "ephemeral node",
             (Operation::Acquire | Operation::Lock, _) => "lock",
             (Operation::LongLock, _) => "lock, kept and renewed",
@@ -231,19 +227,6 @@ impl Bar {
     }
 }
 
-/// Prints figures, each given as a name, a value and an upper limit. The error names those above their limit.
-pub fn check_limits<'a>(figures: impl IntoIterator<Item = (&'a str, f64, f64)>) -> Result<()> {
-    let mut missed = Vec::new();
-    for (what, value, limit) in figures {
-        let met = value <= limit;
-        println!("{value:>10.1}  {what} (at most {limit:.0}){}", if met { "" } else { "  MISSED" });
-        if !met {
-            missed.push(what);
-        }
-    }
-    if missed.is_empty() { Ok(()) } else { problem(format!("missed: {}", missed.join("; "))) }
-}
-
 /// A row of Holdfast beside another system. A ratio is Holdfast's figure divided by the best among that system's variants.
 #[derive(Debug)]
 pub struct Comparison<'a> {
@@ -296,14 +279,14 @@ impl<'a> Comparison<'a> {
 
 /// Compares each row of Holdfast with each other system that has its [counterpart](Operation::counterpart).
 ///
-/// `renew_batched` is compared only with PostgreSQL, because one request to etcd or ZooKeeper renews any number of keys.
+/// `renew_batched` is compared with none, because one request to etcd or ZooKeeper renews any number of keys.
 pub fn comparisons(rows: &[Row]) -> Vec<Comparison<'_>> {
     let mut found = Vec::new();
     for ours in rows.iter().filter(|row| row.case.system == System::Holdfast) {
         let Case { operation, clients, .. } = ours.case;
         let peers: &[System] = match operation {
-            Operation::RenewBatched => &[System::Postgres],
-            _ => &[System::Etcd, System::Etcd35, System::Zookeeper, System::Postgres],
+            Operation::RenewBatched => &[],
+            _ => &[System::Etcd, System::Etcd35, System::Zookeeper],
         };
         for &peer in peers {
             let is_variant = |Case { system, operation: theirs, clients: as_many, .. }: Case| {
@@ -329,8 +312,8 @@ pub fn scaling(rows: &[Row]) -> Option<f64> {
 #[cfg(test)]
 pub mod tests {
     use super::*;
-    use Operation::{Acquire, Lock, Lookup, LookupTemplate, Renew, RenewBatched};
-    use System::{Etcd, Holdfast, Postgres, Zookeeper};
+    use Operation::{Acquire, Lock, Lookup, LookupTemplate, Renew};
+    use System::{Etcd, Holdfast, Zookeeper};
 
     /// A second in which the servers take `cpu_us` for each operation, and the load 20.
     pub fn turn(ops: u64, cpu_us: f64) -> Measured {
@@ -417,16 +400,5 @@ pub mod tests {
             let verdicts: Vec<_> = comparisons(&rows).iter().map(Comparison::verdicts).collect();
             assert_eq!(verdicts, [vec![], vec![verdict], vec![], vec![]]);
         }
-    }
-
-    #[test]
-    fn batches_are_compared_only_with_the_single_renewals_of_postgres() {
-        let rows = [
-            row(Holdfast, RenewBatched, 700, 1.0),
-            row(Etcd, Renew, 50, 1.0),
-            row(Postgres, Renew, 100, 1.0),
-        ];
-        let rates: Vec<_> = comparisons(&rows).iter().map(|comparison| comparison.rate).collect();
-        assert_eq!(rates, [7.0]);
     }
 }

@@ -1,4 +1,4 @@
-//! CPU, memory, threads, sockets and disk writes of processes, from `/proc`.
+//! CPU and disk writes of processes, from `/proc`.
 
 use crate::disk::{self, Disk};
 use crate::load::float;
@@ -161,47 +161,6 @@ pub fn own_cpu_s(pid: u32) -> Result<f64> {
     seconds(parse_stat(&text).during(path)?.own_ticks)
 }
 
-/// Returns the number of threads of a process.
-pub fn threads(pid: u32) -> Result<u64> {
-    let path = format!("/proc/{pid}/task");
-    Ok(std::fs::read_dir(&path).during(&path)?.count() as u64)
-}
-
-/// Returns the inodes of a process's TCP sockets over IPv4.
-pub fn tcp_sockets(pid: u32) -> Result<HashSet<String>> {
-    let path = format!("/proc/{pid}/fd");
-    let files = std::fs::read_dir(&path).during(&path)?;
-    let open: HashSet<PathBuf> = files.filter_map(|file| file.ok()?.path().read_link().ok()).collect();
-    let table = std::fs::read_to_string("/proc/net/tcp").during("/proc/net/tcp")?;
-    let inodes = table.lines().filter_map(|line| line.split_whitespace().nth(9));
-    Ok(inodes
-        .filter(|inode| open.contains(Path::new(&format!("socket:[{inode}]"))))
-        .map(str::to_owned)
-        .collect())
-}
-
-/// Memory of a process, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-pub struct Memory {
-    /// Resident memory, mapped files included.
-    pub resident_bytes: u64,
-    /// Resident memory without mapped files.
-    pub anonymous_bytes: u64,
-}
-
-fn parse_status(text: &str) -> Option<Memory> {
-    let kib = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim().trim_end_matches("kB").trim().parse::<u64>().ok()
-    };
-    Some(Memory { resident_bytes: kib("VmRSS:")? * 1024, anonymous_bytes: kib("RssAnon:")? * 1024 })
-}
-
-/// Returns the memory of a process, or `None` if it has ended.
-pub fn memory(pid: u32) -> Option<Memory> {
-    parse_status(&std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -235,13 +194,6 @@ mod tests {
         let own = std::process::id();
         let before = of(&[own]).unwrap();
         assert!(before.cpu_s >= 0.0);
-        assert!(memory(own).unwrap().resident_bytes > 0);
         assert!(of(&[u32::MAX]).is_err());
-    }
-
-    #[test]
-    fn memory_is_in_bytes() {
-        let text = "Name:\tx\nVmRSS:\t   2048 kB\nRssAnon:\t  1024 kB\n";
-        assert_eq!(parse_status(text), Some(Memory { resident_bytes: 2 << 20, anonymous_bytes: 1 << 20 }));
     }
 }

@@ -86,7 +86,7 @@ async fn a_burst_through_two_proxies_starts_a_free_key_once_and_gets_every_respo
 
 /// The slow program shows how late the drone notices that a backend is ready.
 #[tokio::test]
-#[ignore = "timed: make bench NAME=templates"]
+#[ignore = "timed: make test-soak"]
 async fn a_cold_request_takes_at_most_30_ms_more_than_a_warm_one_and_the_programs_start() {
     let mut cluster = Cluster::builder().drones(2).no_elections().start().await;
     let admin = Admin::with_two_proxies(&mut cluster).await;

@@ -92,7 +92,7 @@ async fn kept_keys_return_after_a_power_off_and_the_leaders_death_and_no_other_l
 }
 
 #[tokio::test]
-#[ignore = "timed: make bench NAME=templates"]
+#[ignore = "timed: make test-soak"]
 async fn a_thousand_kept_keys_run_again_within_their_lease_and_five_seconds() {
     const TTL_MS: u64 = 6_000;
     if lacks_machines() {

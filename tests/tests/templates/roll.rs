@@ -146,7 +146,7 @@ async fn a_roll_skips_a_key_that_was_failing_before() {
 }
 
 #[tokio::test]
-#[ignore = "long: make bench NAME=templates"]
+#[ignore = "long: make test-soak"]
 async fn a_roll_of_a_hundred_keys_loses_no_request() {
     let under_requests = roll_three_versions(100, 0).await;
     println!("{under_requests} keys were restarted while their old backend served requests");

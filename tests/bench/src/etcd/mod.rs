@@ -58,7 +58,7 @@ impl Cluster {
             addrs.iter().enumerate().map(|(at, (_, peer))| format!("n{at}=http://{peer}")).collect();
         let mut nodes = Vec::new();
         for (at, (listen, peer)) in addrs.iter().enumerate() {
-            let mut etcd = command(program, None, "ETCD_");
+            let mut etcd = command(program, "ETCD_");
             etcd.args(["--name", &format!("n{at}")])
                 .arg("--data-dir")
                 .arg(dir.join(format!("etcd-{at}")))

@@ -1,9 +1,8 @@
 //! Clients that connect to free or to held keys, through the Rust client or by raw HTTP with its headers and body.
 
-use super::http::HttpClient;
+use super::http::{HttpClient, post};
 use super::{Cluster, Connected};
 use crate::load::Client;
-use crate::locks::post;
 use crate::place::{Connections, NodeChoice};
 use crate::problem::{During, Result, problem};
 use holdfast_api::AccessRole;
@@ -129,7 +128,7 @@ impl<K: Iterator<Item = Key> + Send + 'static> Client for Connector<K> {
             Sender::Raw(http) => {
                 let body = [self.connect.before.as_str(), name, &self.connect.after].concat();
                 let response = post(http, "/ctrl/connect", "", &body).await?;
-                serde_json::from_slice::<Connected<'_>>(response).during("a response to connect")?.spawned
+                serde_json::from_slice::<Connected>(response).during("a response to connect")?.spawned
             }
             Sender::RustClient(client) => {
                 let request = &mut self.connect.request;

@@ -12,8 +12,6 @@ pub struct Hosted {
     pub drones: Vec<Host>,
     /// Threads on the last host, which no fault hits.
     pub client: HostThreads,
-    /// The place of that host.
-    pub client_at: usize,
     pub net: Network,
     _dir: TempDir,
 }
@@ -37,7 +35,7 @@ impl Hosted {
         }
         form_cluster(&mut controllers, &mut drones, init).await;
         let client = HostThreads::start(&net, client_at);
-        Ok(Self { controllers, drones, client, client_at, net, _dir: dir })
+        Ok(Self { controllers, drones, client, net, _dir: dir })
     }
 
     /// Returns the index of the leader.

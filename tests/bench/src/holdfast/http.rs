@@ -2,7 +2,7 @@
 
 use crate::problem::{During, Result, problem};
 use bytes::{Buf, BytesMut};
-use holdfast_api::http::{CLAIM_HEADER, IDEMPOTENCY_HEADER, WAITED_HEADER};
+use holdfast_api::http::{CLAIM_HEADER, WAITED_HEADER};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -14,11 +14,6 @@ const HEADERS_MAX: usize = 32;
 /// The header lines with which the clients acquire a lock.
 pub fn lock_headers() -> String {
     format!("{CLAIM_HEADER}: {}\r\n{WAITED_HEADER}: 0\r\n", request_id())
-}
-
-/// The same for the released clients, which send no claim.
-pub fn released_lock_headers() -> String {
-    format!("{IDEMPOTENCY_HEADER}: {}\r\n", request_id())
 }
 
 fn request_id() -> String {
@@ -91,11 +86,6 @@ impl HttpClient {
         self.receive().await
     }
 
-    /// Closes the connection with a reset, so that its port is free at once.
-    pub fn reset(self) -> Result<()> {
-        self.stream.set_zero_linger().during("SO_LINGER")
-    }
-
     /// Sends a request.
     pub async fn send(&mut self, method: &str, path: &str, body: &str) -> Result<()> {
         self.send_with(method, path, "", body).await
@@ -131,6 +121,14 @@ impl HttpClient {
         };
         self.answered = head.body_at + head.body_bytes;
         Ok((head.status, &self.read[head.body_at..self.answered]))
+    }
+}
+
+/// Returns the body of a successful response.
+pub async fn post<'a>(http: &'a mut HttpClient, path: &str, headers: &str, body: &str) -> Result<&'a [u8]> {
+    match http.post_with(path, headers, body).await? {
+        (200, response) => Ok(response),
+        (status, response) => problem(format!("{path}: {status}: {}", String::from_utf8_lossy(response))),
     }
 }
 

@@ -1,9 +1,8 @@
 //! Clients that keep the locks that they acquire, and renew them.
 
 use super::Cluster;
-use super::http::{HttpClient, lock_headers};
+use super::http::{HttpClient, lock_headers, post};
 use crate::load::{self, Client, Measured, Span, float};
-use crate::locks::post;
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::{Servers, own_cpu_s};

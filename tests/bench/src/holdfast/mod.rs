@@ -25,17 +25,14 @@ pub mod connects;
 pub mod fleet;
 pub mod hosted;
 pub mod http;
-pub mod lock_holders;
 pub mod long_locks;
 
 use crate::load::Client;
 use crate::place::NodeChoice;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
-use futures::TryStreamExt;
 use holdfast_api::http::{CLUSTER_HEADER, MANAGED_HEADER};
 use holdfast_api::lock::AcquireLock;
-use holdfast_client::KeyFilter;
 use holdfast_tests::harness;
 use holdfast_tests::sim_drone::{Behaviour, Identity, LeanDrone as Drone};
 use http::HttpClient;
@@ -60,86 +57,50 @@ pub struct Cluster {
     pub addrs: Vec<SocketAddr>,
     /// Index of the leader that the clients connect to.
     pub leader: usize,
-    /// The ttl that the clients of the long runs ask for, in milliseconds.
-    pub ttl_ms: Option<u64>,
     /// The id by which clients name the cluster in each request.
     id: String,
 }
 
-fn builder(lease: &str, election_timeout: Option<&str>) -> harness::ClusterBuilder {
-    harness::Cluster::builder().drones(0).lease(lease).election_timeout(election_timeout.unwrap_or_default())
+fn builder(election_timeout: Option<&str>) -> harness::ClusterBuilder {
+    harness::Cluster::builder().drones(0).lease(LEASE).election_timeout(election_timeout.unwrap_or_default())
 }
 
 /// Returns the body of a connect to `key`.
 pub fn connect_body(cluster: &str, pool: &str, key: &str) -> String {
-    connect_body_with(cluster, pool, key, None)
-}
-
-fn connect_body_with(cluster: &str, pool: &str, key: &str, ttl_ms: Option<u64>) -> String {
-    let ttl = ttl_ms.map(|ttl_ms| format!(r#""ttl_ms":{ttl_ms},"#)).unwrap_or_default();
     format!(
-        r#"{{"key":{{"name":"{key}"}},"spawn_config":{{"cluster":"{cluster}","pool":"{pool}",{ttl}"executable":{{"command":["true"]}}}}}}"#
+        r#"{{"key":{{"name":"{key}"}},"spawn_config":{{"cluster":"{cluster}","pool":"{pool}","executable":{{"command":["true"]}}}}}}"#
     )
 }
 
 /// The part of an answer that the benchmark reads.
 #[derive(Debug, Deserialize)]
-pub struct Connected<'a> {
+pub struct Connected {
     /// Whether the key was free.
     pub spawned: bool,
-    /// The new backend.
-    pub backend_id: &'a str,
-    /// The drone of the new backend.
-    #[serde(default)]
-    pub drone: Option<&'a str>,
 }
 
-/// Connects to a key that must be free, and returns what `look` makes of the answer.
-pub async fn connect<T>(
-    http: &mut HttpClient,
-    body: &str,
-    look: impl FnOnce(Connected<'_>) -> T,
-) -> Result<T> {
+/// Connects to a key that must be free.
+pub async fn connect(http: &mut HttpClient, body: &str) -> Result<()> {
     let (status, answer) = http.post("/ctrl/connect", body).await?;
     if status != 200 {
         return problem(format!("connect: {status}: {}", String::from_utf8_lossy(answer)));
     }
-    let connected: Connected<'_> = serde_json::from_slice(answer).during("an answer to connect")?;
+    let connected: Connected = serde_json::from_slice(answer).during("an answer to connect")?;
     if !connected.spawned {
-        return problem(format!("a key was held: {connected:?}"));
+        return problem(format!("a key was held: {body}"));
     }
-    Ok(look(connected))
-}
-
-/// Returns how many held keys with this prefix a cluster lists.
-pub async fn count_keys(cluster: &harness::Cluster, prefix: &str) -> Result<u64> {
-    let filter = KeyFilter { namespace: None, prefix: Some(prefix.to_owned()), page_rows: Some(1_000) };
-    let keys = cluster.client().list_keys(filter);
-    keys.try_fold(0, |count, _| async move { Ok(count + 1) }).await.during("listing the keys")
+    Ok(())
 }
 
 impl Cluster {
-    /// Starts three controllers with these flags.
-    pub async fn start(election_timeout: Option<&str>, flags: &[(&str, &str)]) -> Result<Self> {
-        Self::start_with_lease(LEASE, election_timeout, flags).await
-    }
-
-    /// As [`Self::start`], with another lease.
-    pub async fn start_with_lease(
-        lease: &str,
-        election_timeout: Option<&str>,
-        flags: &[(&str, &str)],
-    ) -> Result<Self> {
-        let mut builder = builder(lease, election_timeout);
-        for (flag, value) in flags {
-            builder = builder.controller_flag(flag, value);
-        }
-        Self::form(builder).await
+    /// Starts three controllers.
+    pub async fn start(election_timeout: Option<&str>) -> Result<Self> {
+        Self::form(builder(election_timeout)).await
     }
 
     /// As [`Self::start`], but every request needs an access token.
     pub async fn start_with_tokens(election_timeout: Option<&str>) -> Result<Self> {
-        Self::form(builder(LEASE, election_timeout).tokens()).await
+        Self::form(builder(election_timeout).tokens()).await
     }
 
     async fn form(builder: harness::ClusterBuilder) -> Result<Self> {
@@ -151,17 +112,7 @@ impl Cluster {
             .collect::<Result<_>>()?;
         let leader = inner.leader().await;
         let id = inner.info().await.cluster_id.during("the cluster has no id")?;
-        Ok(Self { inner, addrs, leader, ttl_ms: None, id })
-    }
-
-    /// Kills the leader, and starts it again once another controller leads. Returns the time of the kill.
-    pub async fn replace_leader(&mut self) -> Instant {
-        let old = self.inner.leader().await;
-        let killed = Instant::now();
-        self.inner.controllers[old].kill9();
-        self.leader = self.inner.leader_other_than(old).await;
-        self.inner.restart_controller(old);
-        killed
+        Ok(Self { inner, addrs, leader, id })
     }
 
     /// Returns the process ids of the controllers.
@@ -232,7 +183,7 @@ impl Cluster {
         let end = Instant::now() + READY_MAX;
         for number in 0.. {
             let body = connect_body(&self.inner.name, pool, &format!("ready-{pool}-{number}"));
-            match connect(&mut http, &body, |_| ()).await {
+            match connect(&mut http, &body).await {
                 Ok(()) => break,
                 Err(problem) if Instant::now() > end => return Err(problem),
                 // The controller has waited for a drone before it answered.
@@ -281,7 +232,7 @@ impl Cluster {
                 .collect();
             fillers.push(tokio::spawn(async move {
                 for body in &bodies {
-                    connect(&mut http, body, |_| ()).await?;
+                    connect(&mut http, body).await?;
                 }
                 Ok::<_, crate::problem::Problem>(())
             }));

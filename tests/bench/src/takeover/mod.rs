@@ -5,8 +5,8 @@
 //! a holder's host of its own.
 
 mod others;
-pub mod report;
-pub mod trial;
+mod report;
+mod trial;
 
 use crate::beats::{Beats, phase_ms};
 use crate::holdfast::hosted::Hosted;

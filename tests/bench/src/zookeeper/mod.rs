@@ -67,7 +67,7 @@ fn start_node(dir: &Path, id: usize, addr: SocketAddr, members: &str) -> Result<
     );
     let file = home.join("zoo.cfg");
     std::fs::write(&file, settings).during(file.display())?;
-    let mut java = command(Path::new("java"), None, "JAVA_");
+    let mut java = command(Path::new("java"), "JAVA_");
     java.args(["-cp", CLASS_PATH, MESSAGE_LIMIT, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"])
         .arg("org.apache.zookeeper.server.quorum.QuorumPeerMain")
         .arg(file);
