@@ -30,13 +30,13 @@ struct Spawned {
 }
 
 /// A controller with one drone.
-struct Site {
+struct AlarmController {
     server: Server,
     drone: Drone,
     events: i64,
 }
 
-impl Site {
+impl AlarmController {
     /// With the templates `app` and `other`, which allow alarms, and `plain`.
     async fn start() -> Self {
         let server = Server::start_with_tokens().await;
@@ -114,7 +114,7 @@ impl Site {
 
 #[tokio::test]
 async fn an_alarm_starts_its_key_until_the_work_is_done() {
-    let mut site = Site::start().await;
+    let mut site = AlarmController::start().await;
     assert_eq!(site.wake("k", FUTURE).await, alarm(FUTURE, false));
     let waiting = site.status("k").await;
     assert_eq!((&waiting["alarm"], &waiting["held"]), (&alarm(FUTURE, false), &json!(false)));
@@ -145,7 +145,7 @@ async fn an_alarm_starts_its_key_until_the_work_is_done() {
 
 #[tokio::test]
 async fn a_retry_does_not_move_an_alarm() {
-    let site = Site::start().await;
+    let site = AlarmController::start().await;
     let bearer = format!("Bearer {ADMIN}");
     let headers = [("authorization", bearer.as_str()), ("idempotency-key", "once")];
     let body = json!({"name": "k", "template": "app", "in_seconds": 3600});
@@ -160,7 +160,7 @@ async fn a_retry_does_not_move_an_alarm() {
 
 #[tokio::test]
 async fn a_wrong_alarm_or_permission_is_refused_by_name() {
-    let mut site = Site::start().await;
+    let mut site = AlarmController::start().await;
     site.ok("POST /ctrl/key/keep", json!({"name": "kept", "template": "plain"})).await;
     for (body, status, says) in [
         (json!({"name": "k", "template": "app"}), 400, "in_seconds"),
@@ -188,7 +188,7 @@ async fn a_wrong_alarm_or_permission_is_refused_by_name() {
 
 #[tokio::test]
 async fn a_restricted_token_touches_only_the_alarms_of_its_templates() {
-    let site = Site::start().await;
+    let site = AlarmController::start().await;
     let web = create(&site.server, json!({"name": "web", "role": "connect", "templates": ["app"]})).await;
     site.ok("POST /ctrl/key/wake", json!({"name": "woken", "template": "other", "at": FUTURE})).await;
     site.ok("POST /ctrl/connect", json!({"key": {"name": "held"}, "spawn_config": process()})).await;
@@ -210,7 +210,7 @@ async fn a_restricted_token_touches_only_the_alarms_of_its_templates() {
 
 #[tokio::test]
 async fn only_the_holder_changes_an_alarm_and_a_late_change_is_ignored() {
-    let mut site = Site::start().await;
+    let mut site = AlarmController::start().await;
     let backend = site.connect("k").await;
     assert_eq!(backend.options["started_by"], "connect");
     let (read, set) = (json!({"Read": {}}), json!({"Ok": alarm(FUTURE, false)}));
@@ -234,7 +234,7 @@ async fn only_the_holder_changes_an_alarm_and_a_late_change_is_ignored() {
 
 #[tokio::test]
 async fn the_last_wait_ends_when_the_alarm_is_due_or_the_key_is_lost() {
-    let mut site = Site::start().await;
+    let mut site = AlarmController::start().await;
     let backend = site.connect("k").await;
     // These are more than the limit of other queries.
     for id in 1..=200 {

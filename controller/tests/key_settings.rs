@@ -3,15 +3,15 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Server, TOKENS, wait_until};
-use crate::templates::{Site, template};
+use crate::templates::{TemplateController, template};
 use serde_json::{Value, json};
 
 const SET_ENV: &str = "POST /ctrl/key/env";
 const ADD_HOST: &str = "POST /ctrl/hosts";
 
 /// The template `app` lists `PLAN` and allows host names, and `other` does neither.
-async fn start() -> Site {
-    let site = Site::start().await;
+async fn start() -> TemplateController {
+    let site = TemplateController::start().await;
     let mut app = template();
     app["key_env"] = json!(["PLAN"]);
     app["hosts"] = json!(true);
@@ -20,7 +20,7 @@ async fn start() -> Site {
 }
 
 /// Tokens with the role `connect`: without a restriction, for another namespace, and for the template `app`.
-async fn connect_tokens(site: &Site) -> [String; 3] {
+async fn connect_tokens(site: &TemplateController) -> [String; 3] {
     [
         create(&site.server, json!({"name": "any", "role": "connect"})).await,
         create(&site.server, json!({"name": "foreign", "role": "connect", "namespace": "foreign"})).await,

@@ -2,7 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Client, process, wait_until};
-use crate::templates::{Site, question, template};
+use crate::templates::{TemplateController, question, template};
 use holdfast_state::backends::BackendReads;
 use serde_json::{Value, json};
 
@@ -18,19 +18,19 @@ fn url_request(fields: Value) -> Value {
     with(json!({"name": "k", "template": "app", "ttl_ms": 600_000}), fields)
 }
 
-async fn route(site: &mut Site, token: &str) -> Value {
+async fn route(site: &mut TemplateController, token: &str) -> Value {
     site.question(token).await;
     site.proxy.next("RouteInfoResponse").await["route_info"].take()
 }
 
-async fn is_refused(site: &Site, line: &str, body: Value, named: &str) {
+async fn is_refused(site: &TemplateController, line: &str, body: Value, named: &str) {
     let (status, refused) = site.ask(ADMIN, line, body).await;
     assert!(status == 400 && refused["message"].as_str().unwrap().contains(named), "{line}: {refused}");
 }
 
 #[tokio::test]
 async fn issuing_and_finding_a_key_url_start_nothing() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let origins = json!({"allowed_origins": ["HTTPS://App.Example:443/", "http://127.0.0.1:3000"]});
     site.ok(ADMIN, "PUT /ctrl/templates/app", with(template(), origins)).await;
     let covering = with(template(), json!({"key_domain": "app.example"}));
@@ -72,7 +72,7 @@ async fn issuing_and_finding_a_key_url_start_nothing() {
 
 #[tokio::test]
 async fn a_template_does_not_exist_outside_its_namespaces() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     let only =
         |namespaces: [&str; 2]| with(template(), json!({"namespaces": namespaces, "allow": ["alarm"]}));
     site.ok(ADMIN, "PUT /ctrl/templates/app", only(["own", "rival"])).await;
@@ -109,7 +109,7 @@ async fn a_template_does_not_exist_outside_its_namespaces() {
 
 #[tokio::test]
 async fn a_connect_token_revokes_what_it_has_issued_and_every_revocation_closes_connections() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let web = create(&site.server, json!({"name": "web", "role": "connect", "templates": ["app"]})).await;
     let mut tokens = Vec::new();
     for (issuer, user) in [(web.as_str(), "bob"), (&web, "ann"), (ADMIN, "bob")] {
@@ -150,7 +150,7 @@ async fn a_connect_token_revokes_what_it_has_issued_and_every_revocation_closes_
 
 #[tokio::test]
 async fn a_proxy_of_another_cluster_finds_starts_and_keeps_alive_nothing() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-b"});
     let path = "/ctrl/c/public.example/proxy-socket";
     site.proxy = Client::open_with_token(&site.server, path, ADMIN, Some(handshake)).await.unwrap();
@@ -169,7 +169,7 @@ async fn a_proxy_of_another_cluster_finds_starts_and_keeps_alive_nothing() {
 
 #[tokio::test]
 async fn a_refused_request_neither_touches_nor_reveals_anothers_backend() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let web = create(&site.server, json!({"name": "web", "role": "connect", "templates": ["app"]})).await;
     let spawn = with(process(), json!({"use_static_token": true, "max_idle_seconds": 1}));
     let connect = json!({"key": {"name": "k"}, "spawn_config": spawn});

@@ -2,7 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, Drone, Server, process};
-use crate::templates::Site;
+use crate::templates::TemplateController;
 use crate::watch::Watch;
 use holdfast_keys::KeyReads;
 use reqwest::StatusCode;
@@ -406,7 +406,7 @@ async fn a_standby_at_any_controller_gets_a_stopped_key_before_its_former_holder
 
 #[tokio::test]
 async fn the_role_lock_neither_sees_nor_stops_nor_blocks_a_backend() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     let token = create(&site.server, json!({"name": "cron", "role": "lock"})).await;
     let mut watch = Watch::open(&site.server, &token, "").await;
     let (_, backend) = site.connect(ADMIN, None).await;

@@ -35,7 +35,7 @@ const OWN_ROUTES: [&str; 6] = [
 ];
 
 /// A cluster of one that admits machines.
-struct Site {
+struct AdmittingController {
     server: Server,
     authority: AuthorityDir,
     /// Holds the authority's files and the audit log.
@@ -76,7 +76,7 @@ impl Joiner {
     }
 }
 
-impl Site {
+impl AdmittingController {
     async fn start() -> Self {
         let authority = AuthorityDir::create(SharedSettings {
             domain: DOMAIN.to_owned(),
@@ -168,7 +168,7 @@ impl Site {
 
 #[tokio::test]
 async fn unknown_expired_and_revoked_join_tokens_change_nothing() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let revoked = site.join_token("revoked", &ALL_ROLES).await;
     let early = Joiner::new("early", &["drone"]);
     for route in JOIN_ROUTES {
@@ -195,7 +195,7 @@ async fn unknown_expired_and_revoked_join_tokens_change_nothing() {
 
 #[tokio::test]
 async fn each_kind_of_token_works_only_on_its_own_routes() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let (machine, _) = site.admit("one", &ALL_ROLES).await;
     let join_token = site.join_token("open", &ALL_ROLES).await;
     let reader = create(&site.server, json!({"name": "reader", "role": "read"})).await;
@@ -224,7 +224,7 @@ async fn each_kind_of_token_works_only_on_its_own_routes() {
 
 #[tokio::test]
 async fn a_join_token_for_drones_grants_nothing_of_other_roles() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let token = site.join_token("drones", &["drone"]).await;
     let before = site.state();
     for roles in [vec!["controller"], vec!["proxy"], vec!["drone", "proxy"], ALL_ROLES.to_vec()] {
@@ -250,7 +250,7 @@ async fn a_join_token_for_drones_grants_nothing_of_other_roles() {
 
 #[tokio::test]
 async fn a_machine_can_drain_its_drone_but_not_undo_that() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let (machine, _) = site.admit("worker", &["drone"]).await;
     let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "dr-worker",
         "incarnation": "one", "data_id": "disk"});
@@ -272,7 +272,7 @@ async fn a_machine_can_drain_its_drone_but_not_undo_that() {
 
 #[tokio::test]
 async fn a_proxy_gets_no_store_credentials_and_a_certificate_that_only_its_own_ca_vouches_for() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let (proxy, joined) = site.admit("edge", &["proxy"]).await;
     let text = joined.to_string();
     assert!(!text.contains(STORE_SECRET) && !text.contains("PRIVATE KEY"), "{text}");
@@ -307,7 +307,7 @@ async fn a_proxy_gets_no_store_credentials_and_a_certificate_that_only_its_own_c
 
 #[tokio::test]
 async fn concurrent_joins_admit_no_more_controllers_than_the_token_allows() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let request = json!({"name": "two", "roles": ALL_ROLES, "controllers": 2, "expires_in_ms": 600_000});
     let token = site.create_join_token(request).await;
     let joiners: Vec<_> = (0..12).map(|number| Joiner::new(&format!("m{number}"), &["controller"])).collect();
@@ -329,7 +329,7 @@ async fn concurrent_joins_admit_no_more_controllers_than_the_token_allows() {
 
 #[tokio::test]
 async fn a_repeated_join_gets_the_same_response_and_changes_nothing() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let token = site.join_token("once", &ALL_ROLES).await;
     let joiner = Joiner::new("one", &["controller", "drone"]);
     let first = site.try_join(&token, &joiner).await;
@@ -349,7 +349,7 @@ async fn a_repeated_join_gets_the_same_response_and_changes_nothing() {
 
 #[tokio::test]
 async fn removing_and_leaving_revoke_the_tokens_of_that_machine_alone() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     // Its name begins with that of another.
     let (stays, _) = site.admit("dead-2", &ALL_ROLES).await;
     let (dead, _) = site.admit("dead", &ALL_ROLES).await;
@@ -374,7 +374,7 @@ async fn removing_and_leaving_revoke_the_tokens_of_that_machine_alone() {
 
 #[tokio::test]
 async fn a_machine_gets_only_the_settings_of_its_roles_and_its_reports_are_not_audited() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     for (role, has_credentials, has_keys) in
         [("controller", true, true), ("drone", true, false), ("proxy", false, false)]
     {
@@ -408,7 +408,7 @@ async fn a_machine_gets_only_the_settings_of_its_roles_and_its_reports_are_not_a
 
 #[tokio::test]
 async fn key_urls_outlast_the_machine_that_has_issued_them_unless_it_was_stolen() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     site.ok(ADMIN, "PUT /ctrl/templates/app", template()).await;
     let mut machines = Vec::new();
     let mut questions = Vec::new();
@@ -447,7 +447,7 @@ async fn key_urls_outlast_the_machine_that_has_issued_them_unless_it_was_stolen(
 #[tokio::test]
 async fn a_join_is_audited_and_leaves_no_secret_in_the_data_a_backup_or_the_audit_log() {
     const TOKEN_NAME: &str = "token-of-the-audit";
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let token = site.join_token(TOKEN_NAME, &ALL_ROLES).await;
     let joiner = Joiner::new("one", &ALL_ROLES);
     // The body of a refused request has a seed too.
@@ -492,7 +492,7 @@ async fn a_join_is_audited_and_leaves_no_secret_in_the_data_a_backup_or_the_audi
 
 #[tokio::test]
 async fn the_listener_for_the_internet_serves_no_route_of_machines() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     let (machine, _) = site.admit("one", &ALL_ROLES).await;
     let join_token = site.join_token("open", &ALL_ROLES).await;
     let own_token = machine.token();
@@ -522,7 +522,7 @@ async fn a_cluster_that_was_set_up_by_hand_says_why_it_makes_no_join_token() {
 
 #[tokio::test]
 async fn drones_admit_a_machine_with_a_proxy_from_its_join_until_its_removal() {
-    let site = Site::start().await;
+    let site = AdmittingController::start().await;
     site.admit("worker", &["drone"]).await;
     let (edge, _) = site.admit("edge", &["proxy"]).await;
     let address: std::net::IpAddr =

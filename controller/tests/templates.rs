@@ -19,14 +19,14 @@ pub fn question(connected: &Value) -> String {
 }
 
 /// A controller with the templates `app` and `other`, a drone and a proxy.
-pub struct Site {
+pub struct TemplateController {
     pub server: Server,
     pub drone: Drone,
     pub proxy: Client,
     events: i64,
 }
 
-impl Site {
+impl TemplateController {
     pub async fn start() -> Self {
         let server = Server::start_with_tokens().await;
         let drone = server.drone_with_token(ADMIN, "dr-a").await;
@@ -91,7 +91,7 @@ impl Site {
 
 #[tokio::test]
 async fn a_wrong_template_or_connect_is_refused_by_name_and_starts_nothing() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     for (change, named) in [
         (json!({"max_idle_secs": 5}), "max_idle_secs"),
         (json!({"id": "ba-1"}), "\"id\""),
@@ -161,7 +161,7 @@ async fn only_administrators_see_a_templates_secrets() {
 
 #[tokio::test]
 async fn a_ttl_above_the_ceiling_is_warned_of_and_a_template_without_drones_is_never_tried() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     assert_eq!(site.ok(ADMIN, "PUT /ctrl/templates/other", template()).await.get("warnings"), None);
     let mut patient = template();
     patient["ttl_ms"] = 3_600_000.into();
@@ -180,10 +180,10 @@ async fn a_ttl_above_the_ceiling_is_warned_of_and_a_template_without_drones_is_n
 
 #[tokio::test]
 async fn a_backend_of_an_earlier_version_is_noted_unless_a_deploy_would_leave_it() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     site.connect(ADMIN, None).await;
     site.ready().await;
-    let wait_for_note = async |site: &Site, is_expected: bool| {
+    let wait_for_note = async |site: &TemplateController, is_expected: bool| {
         let poll = async {
             loop {
                 let notes = site.ok(ADMIN, "GET /ctrl/health", Value::Null).await["notes"].to_string();
@@ -211,7 +211,7 @@ async fn a_backend_of_an_earlier_version_is_noted_unless_a_deploy_would_leave_it
 async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key_or_cause() {
     const ROLLBACK: &str = "POST /ctrl/templates/app/rollback";
     const VERSIONS: &str = "GET /ctrl/templates/app/versions";
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     let version = |seconds: u32| {
         let mut body = template();
         body["grace_seconds"] = json!(seconds);
@@ -241,7 +241,7 @@ async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key
 
 #[tokio::test]
 async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_route() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     let operations = operations(&site.ok(ADMIN, "GET /ctrl/openapi.json", Value::Null).await);
     for (role, templates) in [("admin", json!(["app"])), ("connect", json!([])), ("connect", json!("app"))] {
         let token = json!({"name": "web", "role": role, "templates": templates});
@@ -316,7 +316,7 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
 
 #[tokio::test]
 async fn a_key_url_starts_its_free_key_and_waits_through_an_end() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let (url, connected) = site.connect(ADMIN, Some("ann")).await;
     assert!(url.starts_with("start/ilm7rnrqekrldjhqq2owq2aoxm.keys.example/"), "{url}");
     site.exit().await;
@@ -363,7 +363,7 @@ async fn a_key_url_starts_its_free_key_and_waits_through_an_end() {
 
 #[tokio::test]
 async fn a_key_url_fails_while_no_drone_can_take_its_key() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let (url, _) = site.connect(ADMIN, None).await;
     site.exit().await;
     let mut nowhere = template();
@@ -379,7 +379,7 @@ async fn a_key_url_fails_while_no_drone_can_take_its_key() {
 
 #[tokio::test]
 async fn a_revoked_key_url_leads_nowhere_and_starts_nothing() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let web = create(&site.server, json!({"name": "web", "role": "connect"})).await;
     for (issuer, user, line, body) in [
         (ADMIN, Some("ann"), "POST /ctrl/key/revoke", json!({"name": "k", "user": "ann"})),
@@ -408,7 +408,7 @@ async fn a_revoked_key_url_leads_nowhere_and_starts_nothing() {
 
 #[tokio::test]
 async fn the_leader_restarts_a_kept_key_while_others_have_no_drone() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let mut nowhere = template();
     nowhere["pool"] = json!("none");
     site.ok(ADMIN, "PUT /ctrl/templates/a-stuck", nowhere).await;
@@ -430,7 +430,7 @@ async fn the_leader_restarts_a_kept_key_while_others_have_no_drone() {
 
 #[tokio::test]
 async fn a_drone_that_is_slow_to_start_backends_gets_only_some_at_a_time() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     for n in 0..17 {
         site.ok(ADMIN, "POST /ctrl/key/keep", json!({"name": format!("k{n}"), "template": "app"})).await;
     }
@@ -444,7 +444,7 @@ async fn a_drone_that_is_slow_to_start_backends_gets_only_some_at_a_time() {
 
 #[tokio::test]
 async fn a_user_who_is_revoked_for_a_backend_gets_in_neither_by_key_url_nor_by_a_retry() {
-    let mut site = Site::start().await;
+    let mut site = TemplateController::start().await;
     let (server, bearer) = (site.server.clone(), format!("Bearer {ADMIN}"));
     let body = json!({"key": {"name": "k"}, "template": "app", "user": "ann", "key_url_ttl_ms": 600_000});
     let tokens = async |attempt: &str| {

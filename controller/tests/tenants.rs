@@ -2,7 +2,7 @@
 
 use crate::access_tokens::create;
 use crate::common::{ADMIN, CLUSTER, Server, TOKENS, process};
-use crate::templates::{Site, template};
+use crate::templates::{TemplateController, template};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
@@ -85,7 +85,7 @@ async fn a_tenant_at_its_limit_stops_no_other_at_the_same_address() {
 
 #[tokio::test]
 async fn a_tenant_runs_no_command_beside_the_secrets_of_a_granted_template() {
-    let site = Site::start().await;
+    let site = TemplateController::start().await;
     let [a, _] = tenants(&site.server).await;
     let plain = json!({"command": ["true"]});
     for (name, executable, key_env, statuses) in [

@@ -24,13 +24,13 @@ fn public_dir() -> (TempDir, PathBuf) {
 }
 
 /// A drone, and its session.
-struct Site {
+struct MountingDrone {
     drone: Drone,
     conn: Conn,
     _fake: Fake,
 }
 
-impl Site {
+impl MountingDrone {
     /// The drone's working directory is the base, if there is one.
     async fn start(data_dir: &Path, base: &Path, flags: &[&str]) -> Self {
         let cwd = if base.exists() { base } else { "/".as_ref() };
@@ -73,8 +73,8 @@ impl Site {
 #[tokio::test]
 async fn a_process_finds_the_files_of_its_key_on_another_drone_of_the_same_base() {
     let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
-    let mut first = Site::start(&dir.join("first"), &base, &[]).await;
-    let mut second = Site::start(&dir.join("second"), &base, &[]).await;
+    let mut first = MountingDrone::start(&dir.join("first"), &base, &[]).await;
+    let mut second = MountingDrone::start(&dir.join("second"), &base, &[]).await;
     let wrote = first
         .run("a", "mkdir sub; echo kept >sub/file; echo $HOLDFAST_MOUNT_DIR", json!({"mount": true}))
         .await;
@@ -93,7 +93,7 @@ async fn a_process_finds_the_files_of_its_key_on_another_drone_of_the_same_base(
 async fn a_missing_base_is_reported_and_not_created() {
     let (_dir, dir) = public_dir();
     let base = dir.join("not-mounted");
-    let mut site = Site::start(&dir.join("data"), &base, &[]).await;
+    let mut site = MountingDrone::start(&dir.join("data"), &base, &[]).await;
     assert!(site.label().unwrap().starts_with("unknown: No such file"), "{:?}", site.label());
     assert_eq!(site.run("", "echo runs", json!({})).await.unwrap(), "runs\n");
     assert!(site.run("", "true", json!({"mount": true})).await.unwrap_err().contains("not-mounted"));
@@ -102,7 +102,7 @@ async fn a_missing_base_is_reported_and_not_created() {
         return;
     }
     // It would see the base once that appears.
-    let mut confined = Site::start(&dir.join("confined"), &base, &AS_USER).await;
+    let mut confined = MountingDrone::start(&dir.join("confined"), &base, &AS_USER).await;
     let refused = confined.run("", "true", json!({})).await.unwrap_err();
     assert!(
         refused.starts_with(&format!("the drone's --mount-base {}: No such file", base.display())),
@@ -114,7 +114,7 @@ async fn a_missing_base_is_reported_and_not_created() {
 async fn without_a_usable_base_a_process_with_a_mount_is_not_started() {
     let (_dir, dir) = public_dir();
     for (data, flags) in [("no-base", &[][..]), ("in-base", &["--mount-base", dir.to_str().unwrap()])] {
-        let mut site = Site::with(&dir.join(data), |drone| drone.args(flags)).await;
+        let mut site = MountingDrone::with(&dir.join(data), |drone| drone.args(flags)).await;
         let refused = site.run("", "echo runs", json!({"mount": data})).await.unwrap_err();
         assert!(refused.contains("has no --mount-base"), "{refused}");
         assert_eq!(site.run("", "echo runs", json!({"mount": false})).await.unwrap(), "runs\n");
@@ -125,7 +125,7 @@ async fn without_a_usable_base_a_process_with_a_mount_is_not_started() {
 async fn without_a_backend_user_the_base_stays_visible() {
     let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
     fs::write(base.join("program"), "echo runs").unwrap();
-    let mut site = Site::start(&dir.join("data"), &base, &[]).await;
+    let mut site = MountingDrone::start(&dir.join("data"), &base, &[]).await;
     for mount in [false, true] {
         let ran = site.run("", &format!("sh {}/program", base.display()), json!({"mount": mount})).await;
         assert_eq!(ran.unwrap(), "runs\n");
@@ -137,7 +137,7 @@ async fn without_a_backend_user_the_base_stays_visible() {
 async fn a_linked_base_is_used_wherever_it_appears_unless_it_contains_the_data_directory() {
     let (_dir, dir) = public_dir();
     let link = dir.join("link");
-    let mut site = Site::start(&dir.join("data"), &link, &[]).await;
+    let mut site = MountingDrone::start(&dir.join("data"), &link, &[]).await;
     for target in ["storage", "data/storage"].map(|name| dir.join(name)) {
         fs::create_dir(&target).unwrap();
         symlink(&target, &link).unwrap();
@@ -161,7 +161,7 @@ async fn a_running_process_cannot_read_a_base_that_was_replaced() {
     {
         let (_dir, dir) = public_dir();
         fs::create_dir(dir.join("base")).unwrap();
-        let mut site = Site::start(&dir.join("data"), &dir.join("base"), &AS_USER).await;
+        let mut site = MountingDrone::start(&dir.join("data"), &dir.join("base"), &AS_USER).await;
         site.run("other", "echo secret >file", json!({"mount": true})).await.unwrap();
         let read =
             "echo waits; until [ -e go ]; do sleep 0.02; done; LC_ALL=C cat base/@other/room/file; echo done";
@@ -190,7 +190,7 @@ async fn a_process_sees_nothing_of_the_base_but_its_own_mount() {
         let (_dir, dir) = public_dir();
         let base = dir.join(base);
         fs::create_dir_all(base.join("@other/room")).unwrap();
-        let mut site = Site::start(&dir.join("data"), &base, &AS_USER).await;
+        let mut site = MountingDrone::start(&dir.join("data"), &base, &AS_USER).await;
         let script = format!("touch mine; cd {} 2>/dev/null && find . -mindepth 1", base.display());
         let seen = site.run("a", &script, json!({"mount": true})).await.unwrap();
         assert_eq!(seen, "./@a\n./@a/room\n./@a/room/mine\n");
@@ -235,7 +235,7 @@ async fn no_request_gets_another_user_than_the_backend_user() {
         return;
     }
     let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
-    let mut site = Site::start(&dir.join("data"), &base, &AS_USER).await;
+    let mut site = MountingDrone::start(&dir.join("data"), &base, &AS_USER).await;
     let script = "touch \"$HOME/mine\" && id -G >/dev/stdout && id -u; grep -E 'CapPrm|CapAmb|NoNewPrivs' /proc/self/status";
     for fields in [json!({}), json!({"user": "54321"})] {
         assert_eq!(

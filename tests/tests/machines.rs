@@ -18,7 +18,7 @@ use holdfast_tests::harness::{
     KeyUrl, LONG, SHORT, binary, command, files_below, public_program, wait_slowly,
 };
 use serde_json::{Value, json};
-use site::{CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
+use site::{CLUSTER, DOMAIN, Machine, MachineNetwork, PROXY_PORT, run};
 use std::fs::{self, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
@@ -26,7 +26,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Three running machines with all roles, and the join token that `init` has printed.
-async fn three_machines(site: &Site) -> ([Machine; 3], String) {
+async fn three_machines(site: &MachineNetwork) -> ([Machine; 3], String) {
     let mut machines = [site.machine("one", 1), site.machine("two", 2), site.machine("three", 3)];
     let token = machines[0].init("");
     for (index, machine) in machines.iter_mut().enumerate() {
@@ -80,7 +80,7 @@ async fn fetch(proxy: &Machine, url: &str, headers: &[String]) -> Value {
 }
 
 /// A template that runs `test-backend`.
-fn backend_template(site: &Site) -> Value {
+fn backend_template(site: &MachineNetwork) -> Value {
     let shared = site.dir.path().join("shared");
     fs::create_dir_all(&shared).unwrap();
     fs::set_permissions(&shared, Permissions::from_mode(0o777)).unwrap();
@@ -90,7 +90,7 @@ fn backend_template(site: &Site) -> Value {
 
 #[tokio::test]
 async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let ([one, two, three], token) = three_machines(&site).await;
     let mut four = site.machine("four", 4);
     four.join(&token, "");
@@ -137,7 +137,7 @@ async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
 
 #[tokio::test]
 async fn a_dead_controller_is_replaced_under_its_name_and_address() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let ([one, two, mut dead], _) = three_machines(&site).await;
     wait_until_healthy(&one, &["one", "three", "two"]).await;
     dead.kill();
@@ -165,7 +165,7 @@ async fn a_dead_controller_is_replaced_under_its_name_and_address() {
 /// A machine is matched with its member by the fixed peer port, so this needs real addresses.
 #[tokio::test]
 async fn a_drone_that_states_a_controllers_address_and_leaves_removes_no_member() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (mut one, mut two) = (site.machine("one", 1), site.machine("two", 2));
     let token = one.init("--roles controller");
     one.start();
@@ -188,7 +188,7 @@ async fn a_drone_that_states_a_controllers_address_and_leaves_removes_no_member(
 
 #[tokio::test]
 async fn an_init_that_was_killed_finishes_when_it_is_run_again() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let moments = [
         "etc/machine.json",
         "etc/controller/authority/peer-ca.pem",
@@ -219,7 +219,7 @@ async fn an_init_that_was_killed_finishes_when_it_is_run_again() {
 
 #[tokio::test]
 async fn a_join_that_was_killed_finishes_when_it_is_run_again() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     one.init("--roles controller");
     one.start();
@@ -250,7 +250,7 @@ async fn a_join_that_was_killed_finishes_when_it_is_run_again() {
 
 #[tokio::test]
 async fn only_the_certificates_of_the_cas_are_readable_by_others() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (mut one, mut two) = (site.machine("one", 1), site.machine("two", 2));
     let token = one.init("");
     one.start_only(&["controller"]);

@@ -23,12 +23,12 @@ const STEP_MAX: Duration = Duration::from_secs(60);
 const CONTENT: &str = "the only copy of these words";
 
 /// A store of the cluster `c`, in which the key `k` has the save `1-5-1`.
-pub(crate) struct Site {
+pub(crate) struct StoreWithSave {
     pub(crate) dir: TempDir,
     pub(crate) store: Store,
 }
 
-impl Site {
+impl StoreWithSave {
     pub(crate) async fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         for name in ["store", "data", "out"] {
@@ -150,7 +150,7 @@ async fn wrong_use_changes_nothing() {
 
 #[tokio::test]
 async fn export_and_history_need_no_cluster() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let piped = site.alone("files export k").await;
     assert!(stderr(&piped).starts_with("exported the save 1-5-1 (as of "), "{piped:?}");
     assert!(String::from_utf8_lossy(&piped.stdout).contains(CONTENT));
@@ -167,7 +167,7 @@ async fn export_and_history_need_no_cluster() {
 
 #[tokio::test]
 async fn deleted_files_are_exported_only_by_the_id_of_a_save() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let tombstone = new_save("1-6-1", SaveKind::Delete, "1-5-1".parse().ok());
     site.store.key("", "k").copy(None, tombstone).await.unwrap();
     assert_fails(&site.alone("files export k").await, 1, "the files of k were deleted at");
@@ -177,7 +177,7 @@ async fn deleted_files_are_exported_only_by_the_id_of_a_save() {
 
 #[tokio::test]
 async fn a_damaged_last_save_is_named_and_the_one_before_it_is_listed_and_exported() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let last = new_save("1-6-1", SaveKind::End, "1-5-1".parse().ok());
     site.store.key("", "k").copy(None, last).await.unwrap();
     let children = |dir| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -194,7 +194,7 @@ async fn a_damaged_last_save_is_named_and_the_one_before_it_is_listed_and_export
 
 #[tokio::test]
 async fn an_import_commits_only_an_archive_and_says_if_that_empties_the_key() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     fs::write(site.dir.path().join("out/disk.img"), [&[0; 1024][..], b"superblock"].concat()).unwrap();
     let controller = importing("c", false, Arc::default()).await;
     assert_fails(&site.run(&controller, "files import k ../data").await, 2, "`tar -C ../data -c .`");
@@ -209,7 +209,7 @@ async fn an_import_commits_only_an_archive_and_says_if_that_empties_the_key() {
 
 #[tokio::test]
 async fn an_export_to_a_closed_pipe_ends_silently() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let controller = Fake::start(|_, _| refusal(NotFound)).await;
     // A shutdown holds even if another test's child has inherited the socket for a moment.
     let (reader, writer) = std::os::unix::net::UnixStream::pair().unwrap();
@@ -222,7 +222,7 @@ async fn an_export_to_a_closed_pipe_ends_silently() {
 
 #[tokio::test]
 async fn an_import_follows_the_largest_save_unless_the_record_is_checked() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     site.alone("files export k -o k.tar").await;
     let controller = importing("c", false, Arc::default()).await;
     let imported = site.run(&controller, "files import k k.tar").await;
@@ -236,7 +236,7 @@ async fn an_import_follows_the_largest_save_unless_the_record_is_checked() {
 
 #[tokio::test]
 async fn an_import_that_fails_or_is_interrupted_releases_its_lock() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     for (cluster_id, is_lock_lost, signal, said) in [
         ("another", false, None, "holdfast files take-over"),
         ("c", true, None, "could not be renewed"),
@@ -266,7 +266,7 @@ async fn an_import_that_fails_or_is_interrupted_releases_its_lock() {
 
 #[tokio::test]
 async fn an_import_waits_for_an_earlier_lock_until_that_expires_or_is_renewed() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     site.alone("files export k -o k.tar").await;
     for (expires_at, expires_in_ms) in [(100, 0), (200, 100)] {
         let reads = std::sync::atomic::AtomicUsize::new(0);

@@ -2,7 +2,7 @@
 //! controller.
 
 use crate::commands::{assert_fails, run, stdout};
-use crate::files::{Site, new_save, posts};
+use crate::files::{StoreWithSave, new_save, posts};
 use holdfast_api::ApiErrorKind::{ChangeInProgress, KeyHeld, NotFound};
 use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_copies::MoveFiles;
@@ -28,7 +28,7 @@ struct Facts {
 const IDLE: Facts = Facts { state: "saved", is_draining: true, is_locked: false, has_lost_checkpoint: false };
 
 /// The head of `k` is its largest save at this moment.
-async fn controller(site: &Site, facts: Facts) -> Fake {
+async fn controller(site: &StoreWithSave, facts: Facts) -> Fake {
     let url = site.store.url().to_owned();
     let head = site.store.key("", "k").largest().await.unwrap();
     let epoch = site.store.owner().await.unwrap().epoch();
@@ -72,12 +72,12 @@ async fn controller(site: &Site, facts: Facts) -> Fake {
     .await
 }
 
-fn target_of(site: &Site) -> Store {
+fn target_of(site: &StoreWithSave) -> Store {
     Store::open(&format!("file://{}/target", site.dir.path().display())).unwrap()
 }
 
 /// Writes an empty save.
-async fn save(site: &Site, name: &str, id: &str, kind: SaveKind, parent: &str) -> Save {
+async fn save(site: &StoreWithSave, name: &str, id: &str, kind: SaveKind, parent: &str) -> Save {
     site.store.key("", name).copy(None, new_save(id, kind, parent.parse().ok())).await.unwrap()
 }
 
@@ -87,7 +87,7 @@ async fn saves(store: &Store, name: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn a_backup_copies_what_has_changed_and_keeps_a_deleted_key_unless_told_otherwise() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let backup = format!("files backup {}", target.url());
     let first = site.run(&controller(&site, IDLE).await, &backup).await;
@@ -113,7 +113,7 @@ async fn a_backup_copies_what_has_changed_and_keeps_a_deleted_key_unless_told_ot
 
 #[tokio::test]
 async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let url = target.url();
     let verify = format!("files verify {url}");
@@ -145,7 +145,7 @@ async fn a_backup_is_listed_verified_and_repaired_and_one_key_is_erased_from_it(
 
 #[tokio::test]
 async fn a_backup_waits_for_another_and_then_makes_its_own() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let busy = controller(&site, Facts { is_locked: true, ..IDLE }).await;
     let waited = site.run(&busy, &format!("files backup {}", target.url())).await;
@@ -156,7 +156,7 @@ async fn a_backup_waits_for_another_and_then_makes_its_own() {
 
 #[tokio::test]
 async fn neither_a_backup_nor_a_move_writes_to_a_foreign_store() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let backup = format!("files backup {}", target.url());
     let cluster = controller(&site, IDLE).await;
@@ -170,7 +170,7 @@ async fn neither_a_backup_nor_a_move_writes_to_a_foreign_store() {
 
 #[tokio::test]
 async fn a_backup_that_a_branch_has_claimed_says_how_to_take_it_back() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let backup = format!("files backup {}", target.url());
     let cluster = controller(&site, IDLE).await;
@@ -184,7 +184,7 @@ async fn a_backup_that_a_branch_has_claimed_says_how_to_take_it_back() {
 
 #[tokio::test]
 async fn a_move_copies_while_keys_run_and_switches_once_the_drones_are_drained() {
-    let site = Site::new().await;
+    let site = StoreWithSave::new().await;
     let target = target_of(&site);
     let line = format!("files move {}", target.url());
     let unrecorded = save(&site, "unrecorded", "1-2-1", SaveKind::End, "").await;
@@ -215,7 +215,7 @@ async fn a_move_copies_while_keys_run_and_switches_once_the_drones_are_drained()
 
 #[tokio::test]
 async fn a_backup_from_before_a_restore_continues_after_a_move() {
-    let mut site = Site::new().await;
+    let mut site = StoreWithSave::new().await;
     let backup = Store::open(&format!("file://{}/backup", site.dir.path().display())).unwrap();
     backup.claim("former", 2).await.unwrap();
     site.store.claim("former", 2).await.unwrap();

@@ -211,12 +211,12 @@ fn crash_newest(model: &mut Model) {
     end(model.newest(), CRASH);
 }
 
-struct Site {
+struct ScriptedRollout {
     model: Arc<Mutex<Model>>,
     controller: Fake,
 }
 
-impl Site {
+impl ScriptedRollout {
     async fn start(model: Model) -> Self {
         let model = Arc::new(Mutex::new(model));
         let served = Arc::clone(&model);
@@ -256,7 +256,7 @@ async fn a_restart_lists_only_the_backends_of_its_key_or_template() {
         let mut model = Model::new(&["a", "b"]);
         // Nothing is outdated, so no command has to watch a new version.
         model.version = 1;
-        let site = Site::start(model).await;
+        let site = ScriptedRollout::start(model).await;
         let output = site.holdfast(line).await;
         let mut listings = site.controller.lines();
         listings.retain(|asked| asked.starts_with("GET /ctrl/backends") && !asked.contains("prefix="));
@@ -271,7 +271,7 @@ async fn a_restart_starts_a_key_that_a_request_has_stopped_but_no_other_free_key
     for (backend, reason) in model.backends.iter_mut().zip(["external", CRASH, "external"]) {
         end(backend, reason);
     }
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     for name in ["stopped", "crashed", "paused"] {
         let output = site.holdfast(&format!("keys restart {name}")).await;
         assert_eq!(output.status.success(), name == "stopped", "{output:?}");
@@ -281,7 +281,7 @@ async fn a_restart_starts_a_key_that_a_request_has_stopped_but_no_other_free_key
 
 #[tokio::test]
 async fn a_rollback_during_a_trial_withdraws_it_and_keeps_the_current_version() {
-    let site = Site::start(Model { has_trial: true, ..Model::new(&[]) }).await;
+    let site = ScriptedRollout::start(Model { has_trial: true, ..Model::new(&[]) }).await;
     for version in [2, 3] {
         let output = site.holdfast("templates rollback t").await;
         assert!(output.status.success(), "{output:?}");
@@ -292,7 +292,7 @@ async fn a_rollback_during_a_trial_withdraws_it_and_keeps_the_current_version() 
 
 #[tokio::test]
 async fn a_restart_replaces_only_the_backend_of_its_key() {
-    let site = Site::start(Model::new(&["a", "b"])).await;
+    let site = ScriptedRollout::start(Model::new(&["a", "b"])).await;
     let output = site.holdfast("keys restart a").await;
     assert_eq!(stdout(&output), "a is restarted from t@2: ba-3 is ready\n", "{output:?}");
     assert_eq!(site.starts(), "a1 b1 a2");
@@ -303,7 +303,7 @@ async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skip
     let mut model = Model { has_elections: true, ..Model::new(&["a", "b", "other", "paused"]) };
     model.backends[2]["template"] = value!("u");
     model.after_start = |model| model.version = 3;
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     assert_eq!(
         stdout(&site.roll().await),
         "version 3 of t runs on 2 kept keys; 3 restarted\nskipped other: it is held by another backend\n\
@@ -328,14 +328,14 @@ async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skip
 async fn a_key_that_is_suspended_during_a_rollout_is_not_restarted() {
     let mut model = Model::new(&["a", "b"]);
     model.after_start = |model| model.suspended = "b";
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     assert!(stdout(&site.roll().await).contains("skipped b: it is suspended"));
     assert_eq!(site.starts(), "a1 b1 a2");
 }
 
 #[tokio::test]
 async fn a_roll_stops_after_one_key_that_hangs_also_when_it_is_run_again() {
-    let site = Site::start(Model { hangs: true, ..Model::new(&["a", "b"]) }).await;
+    let site = ScriptedRollout::start(Model { hangs: true, ..Model::new(&["a", "b"]) }).await;
     for line in ["templates roll t --timeout 1s", "--timeout 1s templates roll t"] {
         assert_fails(&site.holdfast(&format!("{line} --settle 0s")).await, 1, "a is not ready after 1s");
     }
@@ -355,7 +355,7 @@ async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
         }
     };
     model.after_start = crash_newest;
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     let output = site.holdfast("templates roll t").await;
     assert_fails(&output, 1, "version 2 of t fails on a: ba-");
     assert_fails(&output, 1, " terminated, exit code 3");
@@ -369,14 +369,14 @@ async fn a_roll_takes_a_key_that_is_down_before_those_that_are_ready() {
     let mut free = Model::new(&["a", "b"]);
     end(free.newest(), "lost");
     for model in [starting, free] {
-        let site = Site::start(model).await;
+        let site = ScriptedRollout::start(model).await;
         assert!(site.roll().await.status.success());
         assert_eq!(site.starts(), "a1 b1 b2 a2");
     }
 
     let mut model = Model::new(&["a", "b"]);
     model.replace("b")["status"] = value!("waiting");
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     assert_fails(
         &site.holdfast("templates roll t --settle 0s --timeout 1s").await,
         1,
@@ -387,7 +387,7 @@ async fn a_roll_takes_a_key_that_is_down_before_those_that_are_ready() {
 
 #[tokio::test]
 async fn only_the_first_backend_of_a_roll_must_settle_before_the_next_restart() {
-    let site = Site::start(Model::new(&["a", "b", "c"])).await;
+    let site = ScriptedRollout::start(Model::new(&["a", "b", "c"])).await;
     assert!(site.holdfast("templates roll t --settle 3s").await.status.success());
     let ready_ms = |at: usize| site.model.lock().unwrap().backends[at]["status_at"].as_u64().unwrap();
     assert!(ready_ms(4) - ready_ms(3) >= 3_000 && ready_ms(5) - ready_ms(4) < 3_000);
@@ -395,7 +395,7 @@ async fn only_the_first_backend_of_a_roll_must_settle_before_the_next_restart() 
     let mut model = Model::new(&["a", "b"]);
     model.replace("a")["status_at"] = value!(0);
     model.replace("b");
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     let output = site.holdfast("templates roll t --settle 10m").await;
     assert_eq!(stdout(&output), "version 2 of t runs on 2 kept keys; 0 restarted\n", "{output:?}");
 }
@@ -410,7 +410,7 @@ async fn a_roll_goes_back_only_if_a_backend_fails_by_itself_twice() {
         (|model| model.backends.iter_mut().skip(2).take(2).for_each(|backend| end(backend, "lost")), false),
     ];
     for (after_start, goes_back) in ends {
-        let site = Site::start(Model { after_start, ..Model::new(&["a", "b"]) }).await;
+        let site = ScriptedRollout::start(Model { after_start, ..Model::new(&["a", "b"]) }).await;
         let output = site.roll().await;
         if goes_back {
             assert_fails(&output, 1, "It is rolled back");
@@ -429,7 +429,7 @@ async fn a_roll_that_is_run_again_goes_on_past_the_key_that_stopped_it() {
             crash_newest(model);
         }
     };
-    let site = Site::start(model).await;
+    let site = ScriptedRollout::start(model).await;
     assert_fails(&site.roll().await, 1, "it stays current");
     assert!(site.starts().ends_with("e1 a2 b2 c2 d2 d2"), "{}", site.starts());
     let output = site.roll().await;

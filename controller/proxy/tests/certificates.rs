@@ -50,13 +50,13 @@ async fn served(address: SocketAddr, host: Option<&'static str>) -> Option<Vec<u
     chain.await.unwrap().ok()?.into_iter().next()
 }
 
-struct Site {
+struct CertificateSources {
     controller: Controller,
     file: NamedTempFile,
     fallback: Issued,
 }
 
-impl Site {
+impl CertificateSources {
     async fn new() -> Self {
         let controller = Controller::start().await;
         controller.withhold_certificates();
@@ -89,7 +89,7 @@ impl Site {
 
 #[tokio::test]
 async fn an_installed_certificate_precedes_a_replaced_file_which_precedes_an_issued_one() {
-    let site = Site::new().await;
+    let site = CertificateSources::new().await;
     let proxy = site.proxy("127.0.0.1:0", limits(), None).await;
     let [wildcard, own, issued, replaced] =
         ["*.c.example", "own.c.example", "a.test", "*.c.example"].map(public);
@@ -124,7 +124,7 @@ async fn an_installed_certificate_precedes_a_replaced_file_which_precedes_an_iss
 
 #[tokio::test]
 async fn only_a_removal_or_a_complete_listing_takes_a_certificate_away() {
-    let site = Site::new().await;
+    let site = CertificateSources::new().await;
     let proxy = site.proxy("127.0.0.1:0", limits(), None).await;
     let gets = async |host| served(proxy.address(), Some(host)).await.unwrap();
     let [a, b] = ["a.test", "b.test"].map(public);
@@ -144,7 +144,7 @@ async fn only_a_removal_or_a_complete_listing_takes_a_certificate_away() {
 
 #[tokio::test]
 async fn visitors_across_a_restart_wait_for_their_certificates() {
-    let site = Site::new().await;
+    let site = CertificateSources::new().await;
     let first = site.proxy("127.0.0.1:0", limits(), None).await;
     let address = first.address();
     let socket = first.socket().unwrap().try_clone().unwrap();
@@ -165,7 +165,7 @@ async fn visitors_across_a_restart_wait_for_their_certificates() {
 
 #[tokio::test]
 async fn after_the_hold_timeout_the_file_is_served_only_for_its_names() {
-    let site = Site::new().await;
+    let site = CertificateSources::new().await;
     let proxy =
         site.proxy("127.0.0.1:0", Limits { hold: Duration::from_millis(100), ..limits() }, None).await;
     assert_eq!(served(proxy.address(), Some("key.c.example")).await.unwrap(), site.fallback.der);
@@ -184,7 +184,7 @@ async fn ports_80_and_53_are_open_while_acme_is_on_beside_a_local_resolver() {
     let [http, dns] = [80, 53].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
     let resolver = UdpSocket::bind("127.0.0.53:53").await.unwrap();
     let web_server = TcpListener::bind(http).unwrap();
-    let site = Site::new().await;
+    let site = CertificateSources::new().await;
     let _proxy = site.proxy("[::]:443", limits(), None).await;
     let zones = vec![ChallengeZone { domain: "c.example".into(), txt: vec!["value".into()] }];
     let acme = Some(AcmeChallenges { thumbprint: Some("print".into()), zones });

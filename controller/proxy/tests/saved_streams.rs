@@ -2,7 +2,7 @@
 
 use crate::common::http2::{self, DATA, END_STREAM, HEADERS, RST_STREAM};
 use crate::common::*;
-use crate::saves::{Site, asked, assert_held, assert_not_saved, respond};
+use crate::saves::{SavingProxy, asked, assert_held, assert_not_saved, respond};
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ pub const END: &str = "0\r\n\r\n";
 
 /// A site whose backend is the test itself.
 pub struct Stage {
-    pub site: Site,
+    pub site: SavingProxy,
     requests: mpsc::Receiver<TcpStream>,
     saves: usize,
     _backend: Backend,
@@ -39,7 +39,7 @@ impl Stage {
             }
         })
         .await;
-        let site = Site::start_in_mode(&backend, saves_always, flags).await;
+        let site = SavingProxy::start_in_mode(&backend, saves_always, flags).await;
         Self { site, requests, saves: 0, _backend: backend }
     }
 
@@ -259,7 +259,7 @@ async fn a_backend_that_never_stops_sending_is_read_only_so_far_ahead() {
         }
     })
     .await;
-    let site = Site::start(&backend, &[]).await;
+    let site = SavingProxy::start(&backend, &[]).await;
     let mut client = site.send("POST").await;
     timeout(WAIT_MAX, is_blocked.notified()).await.expect("the proxy stops reading");
     let saves = async {

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 const EMPTY: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
 /// A proxy whose token `t` and whose key URL lead to a backend whose responses wait for saves.
-pub struct Site {
+pub struct SavingProxy {
     pub controller: Controller,
     pub proxy: Server,
 }
@@ -22,7 +22,7 @@ fn saving_route(backend: &Backend) -> Option<RouteInfo> {
     route(backend.address).map(|route| RouteInfo { save_token: Some(7), ..route })
 }
 
-impl Site {
+impl SavingProxy {
     /// With `save: response`.
     pub async fn start(backend: &Backend, flags: &[&str]) -> Self {
         Self::start_in_mode(backend, false, flags).await
@@ -83,7 +83,7 @@ pub fn assert_not_saved(response: &Answer) {
 #[tokio::test]
 async fn the_head_of_a_write_waits_for_a_save_whatever_its_status_and_a_read_does_not() {
     let backend = answering("HTTP/1.1 500 Failed\r\ncontent-length: 0\r\n\r\n").await;
-    let site = Site::start(&backend, &[]).await;
+    let site = SavingProxy::start(&backend, &[]).await;
     for (done, method) in ["POST", "DELETE", "MKCOL"].into_iter().enumerate() {
         let mut client = site.send(method).await;
         let id = asked(&site.controller, done + 1).await;
@@ -100,7 +100,7 @@ async fn the_head_of_a_write_waits_for_a_save_whatever_its_status_and_a_read_doe
 #[tokio::test]
 async fn a_small_body_needs_no_second_save_and_keeps_its_length() {
     let backend = answering("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nsmall").await;
-    let site = Site::start(&backend, &[]).await;
+    let site = SavingProxy::start(&backend, &[]).await;
     // On a busy machine the body can miss the time in which it is read ahead.
     until("a response with one save", async || {
         let before = site.controller.save_requests().len();
@@ -126,7 +126,7 @@ async fn responses_that_arrive_during_a_save_are_not_released_by_it_and_share_th
         }
     })
     .await;
-    let site = Site::start(&backend, &[]).await;
+    let site = SavingProxy::start(&backend, &[]).await;
     let mut first = site.send("POST").await;
     let id = asked(&site.controller, 1).await;
     let mut late = futures::future::join_all((0..LATE).map(|_| site.send("POST"))).await;
@@ -145,7 +145,7 @@ async fn responses_that_arrive_during_a_save_are_not_released_by_it_and_share_th
 #[tokio::test]
 async fn after_a_no_the_client_is_told_and_the_request_is_not_sent_again() {
     let backend = echo().await;
-    let site = Site::start(&backend, &["--metrics-listen=127.0.0.1:0"]).await;
+    let site = SavingProxy::start(&backend, &["--metrics-listen=127.0.0.1:0"]).await;
     let request = key::begin(&site.proxy, "PUT /", &[key::BEARER]);
     respond(&site.controller, asked(&site.controller, 1).await, false);
     assert_not_saved(&request.await.unwrap());
@@ -158,7 +158,7 @@ async fn after_a_no_the_client_is_told_and_the_request_is_not_sent_again() {
 #[tokio::test]
 async fn a_response_does_not_wait_forever() {
     let backend = answering(EMPTY).await;
-    let site = Site::start(&backend, &["--save-timeout=100ms"]).await;
+    let site = SavingProxy::start(&backend, &["--save-timeout=100ms"]).await;
     assert_not_saved(&read_answer(&mut site.send("POST").await).await);
 }
 
@@ -186,7 +186,7 @@ async fn a_wait_outlasts_its_session_its_backend_and_the_grace_of_a_stopping_pro
 #[tokio::test]
 async fn a_proxy_that_asks_for_saves_moves_to_the_leader_and_no_write_fails() {
     let backend = answering(EMPTY).await;
-    let site = Site::start(&backend, &[]).await;
+    let site = SavingProxy::start(&backend, &[]).await;
     let leader = site.controller.another().await;
     leader.lead();
     let write = async || assert_eq!(site.confirm_until_end(&mut site.send("POST").await).await.status, 204);

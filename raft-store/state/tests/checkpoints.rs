@@ -19,7 +19,7 @@ use holdfast_types::files::{
 };
 
 /// The key `k` runs the template `t`, and has one save.
-struct Site {
+struct FleetWithSave {
     fleet: Fleet,
     backend: String,
 }
@@ -33,7 +33,7 @@ fn name(name: &str) -> CheckpointAction {
     CheckpointAction::Name(name.to_owned())
 }
 
-impl Site {
+impl FleetWithSave {
     fn with(level: u32, drones: &DroneCondition) -> Self {
         let mut fleet = Fleet::at_level(level);
         for &id in BOTH {
@@ -114,7 +114,7 @@ impl Site {
 
 #[test]
 fn a_name_stays_with_its_save_until_the_files_are_deleted() {
-    let mut site = Site::new();
+    let mut site = FleetWithSave::new();
     let first = site.record("k").head.unwrap();
     let named = site.act("k", name("a")).unwrap();
     assert_eq!(named.checkpoints.template.as_deref(), Some("t"));
@@ -138,11 +138,11 @@ fn a_name_stays_with_its_save_until_the_files_are_deleted() {
 
 #[test]
 fn a_name_needs_level_4_and_takes_its_key_away_from_older_drones() {
-    let mut site = Site::with(3, &condition(STORE, None));
+    let mut site = FleetWithSave::with(3, &condition(STORE, None));
     assert_eq!(site.act("k", name("a")), Err(Refusal::LevelTooLow));
     assert_eq!(site.record("k").checkpoints.template, None);
 
-    let mut site = Site::with(FORMAT_LEVEL_MAX, &condition(STORE, None));
+    let mut site = FleetWithSave::with(FORMAT_LEVEL_MAX, &condition(STORE, None));
     assert!(site.refusal("k", name("a")).contains("older than version 0.5"));
     site.end();
     assert_eq!(site.act("k", name("a")).unwrap().format, SaveFormat::V2);
@@ -150,7 +150,7 @@ fn a_name_needs_level_4_and_takes_its_key_away_from_older_drones() {
 
 #[test]
 fn a_pause_holds_starts_back_and_restores_only_after_the_final_save() {
-    let mut site = Site::new();
+    let mut site = FleetWithSave::new();
     let token = site.pause();
     assert!(matches!(site.act("k", CheckpointAction::Pause), Err(Refusal::Held { .. })));
     assert_eq!(site.replace(token, SaveKind::Restore), Verdict::Fenced);
@@ -166,7 +166,7 @@ fn a_pause_holds_starts_back_and_restores_only_after_the_final_save() {
 
 #[test]
 fn a_pause_that_is_not_renewed_ends_and_fences_its_restore() {
-    let mut site = Site::new();
+    let mut site = FleetWithSave::new();
     let token = site.pause();
     site.end();
     site.fleet.advance(RESTORE_PAUSE_MS - 1);
@@ -181,12 +181,12 @@ fn a_pause_that_is_not_renewed_ends_and_fences_its_restore() {
 
 #[test]
 fn a_kept_key_is_reserved_under_a_pause_from_level_6_on_and_is_due_afterwards() {
-    let is_reserved = |site: &mut Site, of: &str| {
+    let is_reserved = |site: &mut FleetWithSave, of: &str| {
         let outcome = site.fleet.apply(command(STORE, 1, FilesAction::Reserve { key: key(of, "") }));
         matches!(outcome, Outcome::Locked { .. })
     };
     for level in [5, 6] {
-        let mut site = Site::with(level, &newer_condition(STORE));
+        let mut site = FleetWithSave::with(level, &newer_condition(STORE));
         site.end();
         site.fleet.apply(keep("k", Some("t")));
         assert!(!is_reserved(&mut site, "k"));
@@ -208,7 +208,7 @@ fn a_kept_key_is_reserved_under_a_pause_from_level_6_on_and_is_due_afterwards() 
 
 #[test]
 fn a_fork_gets_the_template_of_its_source_and_replaces_no_files() {
-    let mut site = Site::new();
+    let mut site = FleetWithSave::new();
     site.end();
     let fork = |parent: Option<SaveId>, token: u64| CheckpointAction::Fork {
         parent,
@@ -228,7 +228,7 @@ fn a_fork_gets_the_template_of_its_source_and_replaces_no_files() {
 
 #[test]
 fn the_last_saves_that_were_asked_for_are_kept_for_an_hour_beside_all_names() {
-    let mut site = Site::new();
+    let mut site = FleetWithSave::new();
     // All saves are as of 1 ms, but the hour counts from the request.
     site.fleet.advance(5);
     let mut asked = Vec::new();

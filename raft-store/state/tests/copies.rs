@@ -54,14 +54,14 @@ fn verdict(outcome: Outcome) -> Verdict {
 }
 
 /// Three voters with directories, and a template with files that starts on drone 1.
-struct Site {
+struct FleetWithCopies {
     fleet: Fleet,
     /// The store that commands name, and its epoch.
     store: &'static str,
     epoch: u64,
 }
 
-impl Site {
+impl FleetWithCopies {
     fn new(store: &'static str) -> Self {
         Self::at_level(store, FORMAT_LEVEL_MAX)
     }
@@ -188,7 +188,7 @@ impl Site {
 
 #[test]
 fn a_directory_is_on_record_until_its_member_replaces_it_or_leaves() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let before = site.copies();
     assert_eq!(site.fleet.apply(directory(1, Some(10))), Outcome::Updated(false));
     assert_eq!(site.fleet.apply(directory(9, Some(90))), Outcome::Updated(false), "it is no member");
@@ -219,7 +219,7 @@ fn the_first_directory_after_the_level_is_raised_brings_the_voters() {
 
 #[test]
 fn an_accepted_loss_outlasts_a_new_learner_and_ends_with_the_next_change_of_voters() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     site.fleet.advance(1_000);
     site.fleet.apply(copies(ReplicasCommand::AcceptLoss { member: 4 }));
     site.fleet.replica.members_with_voters(1, &[1, 2, 3, 4], vec![vec![1, 2, 3]]);
@@ -230,7 +230,7 @@ fn an_accepted_loss_outlasts_a_new_learner_and_ends_with_the_next_change_of_vote
 
 #[test]
 fn a_save_is_committed_only_with_the_present_directories_of_a_majority_of_the_voters() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let save = site.run("k");
     site.fleet.replica.members_with_voters(1, &[1, 2, 3, 4], vec![vec![1, 2, 3]]);
     site.fleet.apply(directory(4, Some(40)));
@@ -252,7 +252,7 @@ fn a_save_is_committed_only_with_the_present_directories_of_a_majority_of_the_vo
 
 #[test]
 fn a_joint_membership_needs_a_majority_of_both_sets() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let save = site.run("k");
     site.fleet.replica.members_with_voters(1, &[1, 2, 3], vec![vec![1, 2, 3], vec![1, 3]]);
     assert_eq!(site.commit("k", save, MAJORITY), Verdict::Wait);
@@ -261,7 +261,7 @@ fn a_joint_membership_needs_a_majority_of_both_sets() {
 
 #[test]
 fn an_operator_locks_a_key_without_confirmations_and_replaces_its_files_with_them() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let parent = Some(site.run_and_commit("k").id);
     let reserve = FilesAction::Reserve { key: key("k", "") };
     assert_eq!(site.apply(reserve.clone(), MAJORITY), Outcome::Updated(false));
@@ -276,7 +276,7 @@ fn an_operator_locks_a_key_without_confirmations_and_replaces_its_files_with_the
 
 #[test]
 fn a_save_in_another_store_needs_no_copies() {
-    let mut site = Site::new(STORE);
+    let mut site = FleetWithCopies::new(STORE);
     let save = site.run("k");
     assert_eq!(site.commit("k", save, &[]), Verdict::Done);
     assert!(site.saved_after(0, 10).is_empty());
@@ -284,7 +284,7 @@ fn a_save_in_another_store_needs_no_copies() {
 
 #[test]
 fn a_key_that_is_saved_again_moves_to_the_end_of_the_log() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let save_key = |name: &str| {
         site.run_and_commit(name);
         (site.fleet.replica.index, name.to_owned())
@@ -305,7 +305,7 @@ fn a_key_that_is_saved_again_moves_to_the_end_of_the_log() {
 
 #[test]
 fn a_take_over_adopts_the_newest_confirmed_save_until_the_store_is_owned() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let recorded = site.run_and_commit("k");
     let newer = with_sequence(recorded, 6);
     site.restore();
@@ -319,7 +319,7 @@ fn a_take_over_adopts_the_newest_confirmed_save_until_the_store_is_owned() {
 
 #[test]
 fn a_start_whose_listing_has_missed_the_required_save_waits() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let recorded = site.run_and_commit("k");
     let newer = with_sequence(recorded, 6);
     let unrecorded = final_save(Generation { epoch: 1, token: 1_000 });
@@ -341,7 +341,7 @@ fn a_start_whose_listing_has_missed_the_required_save_waits() {
 
 #[test]
 fn a_start_that_lists_a_later_save_than_the_required_one_needs_confirmations() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let recorded = site.run_and_commit("k");
     site.restore();
     assert!(site.adopt("k", Some(recorded), false, MAJORITY));
@@ -356,7 +356,7 @@ fn a_start_that_lists_a_later_save_than_the_required_one_needs_confirmations() {
 #[test]
 fn an_accepted_loss_turns_a_record_back_and_only_the_next_start_is_told() {
     for has_survivor in [true, false] {
-        let mut site = Site::new(CLUSTER_STORE);
+        let mut site = FleetWithCopies::new(CLUSTER_STORE);
         let lost = site.run_and_commit("k");
         let found = has_survivor.then_some(with_sequence(lost, 4));
         site.restore();
@@ -379,7 +379,7 @@ fn an_accepted_loss_turns_a_record_back_and_only_the_next_start_is_told() {
 
 #[test]
 fn a_take_over_leaves_a_key_of_another_store_alone() {
-    let mut site = Site::new(STORE);
+    let mut site = FleetWithCopies::new(STORE);
     let save = site.run_and_commit("k");
     let before = site.record("k");
     assert!(!site.adopt("k", Some(save), true, MAJORITY), "only the built-in store adopts saves");
@@ -390,7 +390,7 @@ fn a_take_over_leaves_a_key_of_another_store_alone() {
 
 #[test]
 fn a_key_moves_into_the_built_in_store_once_its_head_is_confirmed() {
-    let mut site = Site::new(STORE);
+    let mut site = FleetWithCopies::new(STORE);
     let save = site.run("k");
     let head = Some(save);
     site.own(CLUSTER_STORE, 1);
@@ -413,7 +413,7 @@ fn a_key_moves_into_the_built_in_store_once_its_head_is_confirmed() {
 
 #[test]
 fn the_copies_learn_that_a_key_has_moved_out_and_back() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let head = Some(site.run_and_commit("k"));
     site.own(STORE, 2);
     assert_eq!(site.move_from(CLUSTER_STORE, head, &[]), Verdict::Done);
@@ -431,7 +431,7 @@ fn the_copies_learn_that_a_key_has_moved_out_and_back() {
 
 #[test]
 fn a_move_after_a_take_over_needs_the_required_save_and_passes_the_loss_on() {
-    let mut site = Site::new(CLUSTER_STORE);
+    let mut site = FleetWithCopies::new(CLUSTER_STORE);
     let recorded = site.run_and_commit("k");
     let newer = Some(with_sequence(recorded, 6));
     site.restore();
@@ -458,7 +458,7 @@ fn level_3_refuses_all_of_it_and_records_no_voters() {
 
 #[test]
 fn from_level_5_an_unsaved_key_moves_and_waits_for_its_home_to_follow() {
-    let mut site = Site::at_level(CLUSTER_STORE, 4);
+    let mut site = FleetWithCopies::at_level(CLUSTER_STORE, 4);
     let head = Some(site.run_and_commit("k"));
     let refused = site.run("k");
     site.own(STORE, 2);

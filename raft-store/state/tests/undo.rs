@@ -19,7 +19,7 @@ use serde_json::json;
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are
 /// not saved yet.
-struct Site {
+struct FleetOnTrial {
     fleet: Fleet,
     old: String,
     version: u64,
@@ -36,7 +36,7 @@ fn is_brief(started: Result<String, Refusal>) -> bool {
     }
 }
 
-impl Site {
+impl FleetOnTrial {
     fn with(level: u32, tried_executable: &Launch) -> Self {
         let mut fleet = Fleet::at_level(level);
         for &id in BOTH {
@@ -133,7 +133,7 @@ impl Site {
 
 #[test]
 fn a_trial_waits_for_the_final_save_and_then_gives_way_to_the_current_version() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     site.fleet.advance(TRIAL_SAVE_WAIT_MS - 1);
     assert!(is_brief(site.fleet.start("k", BOTH)));
     site.fleet.advance(1);
@@ -143,14 +143,14 @@ fn a_trial_waits_for_the_final_save_and_then_gives_way_to_the_current_version() 
 
 #[test]
 fn a_trial_does_not_wait_for_a_home_that_cannot_save() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     site.fail_saves();
     assert!(!is_brief(site.fleet.start("k", BOTH)));
 }
 
 #[test]
 fn a_released_version_waits_for_the_final_save_too() {
-    let mut site = Site::released(FORMAT_LEVEL_MAX);
+    let mut site = FleetOnTrial::released(FORMAT_LEVEL_MAX);
     assert!(is_brief(site.start_current()));
     site.close(&site.old.clone());
     site.start_current().unwrap();
@@ -158,29 +158,29 @@ fn a_released_version_waits_for_the_final_save_too() {
 
 #[test]
 fn a_released_version_starts_although_the_final_save_is_late_or_fails() {
-    let mut site = Site::released(FORMAT_LEVEL_MAX);
+    let mut site = FleetOnTrial::released(FORMAT_LEVEL_MAX);
     site.fleet.advance(TRIAL_SAVE_WAIT_MS - 1);
     assert!(is_brief(site.start_current()));
     site.fleet.advance(1);
     site.start_current().unwrap();
 
-    let mut site = Site::released(FORMAT_LEVEL_MAX);
+    let mut site = FleetOnTrial::released(FORMAT_LEVEL_MAX);
     site.fail_saves();
     site.start_current().unwrap();
 }
 
 #[test]
 fn neither_the_same_version_nor_a_cluster_at_level_4_waits_for_the_final_save() {
-    Site::with(FORMAT_LEVEL_MAX, &executable("resume")).start_current().unwrap();
-    Site::released(4).start_current().unwrap();
+    FleetOnTrial::with(FORMAT_LEVEL_MAX, &executable("resume")).start_current().unwrap();
+    FleetOnTrial::released(4).start_current().unwrap();
 }
 
 #[test]
 fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_before_any_start() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     let (before, id) = site.begin_trial();
     let token = site.fleet.backend(&id).token + 1;
-    let undo_point = |site: &Site| site.fleet.replica.view().undo_point(&key("k", "")).unwrap();
+    let undo_point = |site: &FleetOnTrial| site.fleet.replica.view().undo_point(&key("k", "")).unwrap();
     assert_eq!(undo_point(&site), Some(before));
     assert_eq!(site.restore(token), Verdict::Fenced);
     site.fleet.exit(&id, 1);
@@ -200,7 +200,7 @@ fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_befo
 
 #[test]
 fn a_trial_that_has_failed_on_one_keys_files_gets_no_others_while_its_undo_is_pending() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     let (_, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     let other = site.fleet.start("other", BOTH).unwrap();
@@ -209,7 +209,7 @@ fn a_trial_that_has_failed_on_one_keys_files_gets_no_others_while_its_undo_is_pe
 
 #[test]
 fn a_backend_that_is_lost_before_it_is_ready_is_undone_without_its_final_save() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     let (_, id) = site.begin_trial();
     site.fleet.lose(&id);
     site.fleet.advance(TRIAL_SAVE_WAIT_MS);
@@ -220,7 +220,7 @@ fn a_backend_that_is_lost_before_it_is_ready_is_undone_without_its_final_save() 
 #[test]
 fn an_undo_outlasts_the_record_of_its_backend_also_if_the_level_is_raised_afterwards() {
     for level in [6, FORMAT_LEVEL_MAX] {
-        let mut site = Site::with(level, &executable("resume"));
+        let mut site = FleetOnTrial::with(level, &executable("resume"));
         let (before, id) = site.begin_trial();
         site.fleet.lose(&id);
         site.sweep(&id);
@@ -236,7 +236,7 @@ fn an_undo_outlasts_the_record_of_its_backend_also_if_the_level_is_raised_afterw
 #[test]
 fn no_sweep_revives_the_undo_of_a_backend_that_has_served() {
     for level in 5..=FORMAT_LEVEL_MAX {
-        let mut site = Site::with(level, &executable("resume"));
+        let mut site = FleetOnTrial::with(level, &executable("resume"));
         let (_, id) = site.begin_trial();
         site.fleet.ready(&id);
         site.fleet.stop(&id);
@@ -249,7 +249,7 @@ fn no_sweep_revives_the_undo_of_a_backend_that_has_served() {
 
 #[test]
 fn an_undo_is_found_behind_any_number_of_others() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     let (before, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     site.close(&id);
@@ -264,12 +264,12 @@ fn an_undo_is_found_behind_any_number_of_others() {
 
 #[test]
 fn a_key_moves_to_another_store_only_after_its_undo() {
-    let mut site = Site::new();
+    let mut site = FleetOnTrial::new();
     let (_, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     site.close(&id);
     site.fleet.apply(command("other", 2, FilesAction::Own { awaited: Vec::new() }));
-    let try_move = |site: &mut Site| {
+    let try_move = |site: &mut FleetOnTrial| {
         let action =
             FilesAction::Move { key: key("k", ""), from: STORE.to_owned(), head: site.record().head };
         site.fleet.apply(command("other", 2, action));
@@ -282,7 +282,7 @@ fn a_key_moves_to_another_store_only_after_its_undo() {
 
 #[test]
 fn at_level_5_a_key_that_cannot_be_restored_starts_again_and_a_late_restore_is_refused() {
-    let mut site = Site::with(5, &executable("resume"));
+    let mut site = FleetOnTrial::with(5, &executable("resume"));
     let (_, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     site.close(&id);
@@ -305,7 +305,7 @@ fn the_writes_of_a_backend_that_may_have_served_stay() {
     for (executable, is_ready, exit_code) in
         [(probed, true, 1), (probed, false, 0), (ready_at_once, false, 1)]
     {
-        let mut site = Site::with(4, executable);
+        let mut site = FleetOnTrial::with(4, executable);
         let (_, id) = site.begin_trial();
         if is_ready {
             site.fleet.ready(&id);
@@ -323,10 +323,10 @@ fn the_writes_of_a_backend_that_may_have_served_stay() {
 
 #[test]
 fn below_level_4_a_trial_neither_waits_nor_is_undone() {
-    let mut site = Site::with(3, &executable("resume"));
+    let mut site = FleetOnTrial::with(3, &executable("resume"));
     site.fleet.start("k", BOTH).unwrap();
 
-    let mut site = Site::with(3, &executable("resume"));
+    let mut site = FleetOnTrial::with(3, &executable("resume"));
     let (_, id) = site.begin_trial();
     site.fleet.exit(&id, 1);
     assert!(site.fleet.replica.state.scan(Table::Undos, &[], None, 1).unwrap().is_empty());

@@ -1,6 +1,6 @@
 //! Clients that connect to keys and read them all the time, and write down what they are answered.
 
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::checker::history::{Action, Holder, Operation, boot_us};
 use crate::harness::Answer;
 use crate::hosts::{CLUSTER, HostClient, NoAnswer};
@@ -53,7 +53,7 @@ pub(super) fn is_held_unseen(key: &str) -> bool {
 
 /// One client.
 pub(super) struct Client<'a> {
-    pub(super) site: &'a Site,
+    pub(super) site: &'a TortureHosts,
     pub(super) number: usize,
     pub(super) began_us: u64,
     pub(super) stop: &'a AtomicBool,

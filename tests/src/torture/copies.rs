@@ -5,7 +5,7 @@
 
 use super::faults::{pick, take};
 use super::schedule::{Fault, Planned};
-use super::site::{FILES_DIR, Node, Site, poll_until};
+use super::site::{FILES_DIR, Node, TortureHosts, poll_until};
 use super::store::unpack;
 use crate::checker::durability::HighestWrites;
 use crate::checker::history::boot_us;
@@ -122,7 +122,7 @@ impl Node {
     }
 }
 
-impl Site {
+impl TortureHosts {
     /// Waits until the status has shown each voter's copy as complete. They need not be so at once, since
     /// keys are being written.
     async fn wait_complete(&self) -> Result<(), String> {

@@ -1,7 +1,7 @@
 //! Making one fault, healing it, and waiting until what was hit works again.
 
 use super::schedule::{Fault, Planned};
-use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE, poll_until};
+use super::site::{ENGINE_DRONE, Node, TortureHosts, UPGRADED_DRONE, poll_until};
 use crate::checker::history::boot_us;
 use crate::harness::binary;
 use crate::hosts::{Host, Line, Lines};
@@ -63,7 +63,7 @@ pub(super) async fn take<'a>(nodes: &[&'a Node], choice: u64) -> (&'a Node, Mute
     }
 }
 
-impl Site {
+impl TortureHosts {
     /// Makes a fault at its time, which is now, and returns when everything that it hit works again.
     pub(super) async fn make_fault(&self, planned: Planned) -> Made {
         let (began_us, mut target) = (boot_us(), String::new());

@@ -4,7 +4,7 @@
 //! files. The check of processes finds that one if it outlives its key, and the check of ledgers if it is not
 //! stopped for a save.
 
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::harness::binary;
 use holdfast_api::exec::{ExecExit, ExecOutput, ExecStarted};
 use reqwest::Method;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 /// Each waits up to 5 s.
 const POLLS_MAX: usize = 6;
 
-impl Site {
+impl TortureHosts {
     /// Runs one command through the controller whose turn it is. It succeeds if its write is acknowledged.
     pub(super) async fn write_by_command(&self, key: &str, turn: usize) -> Result<(), String> {
         let request = json!({"name": key, "command": [binary("test-backend"), "write"]});

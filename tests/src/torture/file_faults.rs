@@ -3,7 +3,7 @@
 use super::faults::pick;
 use super::file_keys::RESUMING;
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site, poll_until};
+use super::site::{Node, TortureHosts, poll_until};
 use super::store::{StoreFault, StoreFaultGuard};
 use crate::checker::history::boot_us;
 use crate::hosts::{CLUSTER, Line};
@@ -29,7 +29,7 @@ const MOVE_MAX: Duration = Duration::from_secs(16);
 /// A store that fails until this is dropped.
 #[must_use]
 pub(super) struct FailingStore<'a> {
-    site: &'a Site,
+    site: &'a TortureHosts,
     _s3: Option<StoreFaultGuard<'a>>,
     /// The fault of the lines to the built-in store.
     lines: Option<u64>,
@@ -43,7 +43,7 @@ impl Drop for FailingStore<'_> {
     }
 }
 
-impl Site {
+impl TortureHosts {
     /// The built-in store fails for a drone by its lines to the controllers, which are delayed or cut.
     pub(super) fn fail_store_for(&self, node: &Node, fault: StoreFault) -> FailingStore<'_> {
         let s3 = self.s3.as_ref().map(|s3| s3.fail(Some(self.net.addr(node.at).into()), fault));

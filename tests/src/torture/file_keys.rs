@@ -4,7 +4,7 @@
 use super::faults::Made;
 use super::file_sockets::SocketClient;
 use super::schedule::Fault;
-use super::site::{PROXIES, Site, poll_until};
+use super::site::{PROXIES, TortureHosts, poll_until};
 use crate::checker::ledger::Contents;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder};
 use crate::hosts::LOCAL_PROXY;
@@ -51,7 +51,7 @@ const OPERATOR_POLL: Duration = Duration::from_secs(2);
 
 /// The keys of a run. Each has a template of its own name.
 pub(super) struct FileKeys<'a> {
-    site: &'a Site,
+    site: &'a TortureHosts,
     urls: Vec<KeyUrl>,
     /// The number of starts before [`Self::destroy_all_copies`].
     starts_during_faults: Option<usize>,
@@ -61,14 +61,14 @@ pub(super) struct FileKeys<'a> {
     commands: AtomicUsize,
 }
 
-impl Site {
+impl TortureHosts {
     pub(super) async fn files_of(&self, key: &str) -> Result<FilesInfo, String> {
         self.command(Method::GET, &format!("/ctrl/key/files?name={key}"), None).await?.success()
     }
 }
 
 impl<'a> FileKeys<'a> {
-    pub(super) fn new(site: &'a Site) -> Self {
+    pub(super) fn new(site: &'a TortureHosts) -> Self {
         Self {
             site,
             urls: Vec::new(),

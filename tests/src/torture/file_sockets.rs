@@ -1,7 +1,7 @@
 //! WebSocket clients of the keys with `save: always`. Each writes through its socket, and also sees the other
 //! clients' writes.
 
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::harness::{KeySocket, KeyUrl};
 use crate::hosts::LOCAL_PROXY;
 use futures::{SinkExt, StreamExt};
@@ -21,7 +21,7 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
 
 /// One client of one key, at one proxy.
 pub(super) struct SocketClient<'a> {
-    pub(super) site: &'a Site,
+    pub(super) site: &'a TortureHosts,
     pub(super) url: &'a KeyUrl,
     pub(super) proxy: usize,
     /// Counts the messages that it gets.
@@ -29,7 +29,7 @@ pub(super) struct SocketClient<'a> {
     pub(super) stop: &'a AtomicBool,
 }
 
-impl Site {
+impl TortureHosts {
     /// Notes the writes that a response or a message of a key under `save: always` shows. Every later backend
     /// must have them.
     pub(super) fn observe(&self, key: &str, shown: &Value) {

@@ -3,7 +3,7 @@
 //! The other clients seldom read a key just after it has changed. These reads also overlap at a controller that is slow, so they
 //! arrive there while a confirmation is in flight.
 
-use super::site::{LEASE, Site};
+use super::site::{LEASE, TortureHosts};
 use crate::hosts::HostClient;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -28,7 +28,7 @@ pub(super) struct FreshReads {
 
 impl FreshReads {
     /// Acquires and reads locks until the run stops.
-    pub(super) async fn run(site: &Site, stop: &AtomicBool) -> Self {
+    pub(super) async fn run(site: &TortureHosts, stop: &AtomicBool) -> Self {
         let http = site.clients[0].client();
         let mut reads = Self::default();
         let mut locks = FuturesUnordered::new();
@@ -60,7 +60,7 @@ impl FreshReads {
     }
 }
 
-async fn acquire_and_read(site: &Site, http: &HostClient, number: usize) -> FreshReads {
+async fn acquire_and_read(site: &TortureHosts, http: &HostClient, number: usize) -> FreshReads {
     let until = Instant::now() + HELD_FOR;
     let status_of = async |method, url: String, body| {
         let response = timeout_at(until, http.try_send(method, &url, body)).await.ok()?.ok()?;

@@ -1,6 +1,6 @@
 //! A tenant that takes all it can. The other keys' checks show whether that harms them.
 
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::hosts::CLUSTER;
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyStatus;
@@ -22,14 +22,14 @@ const POLL: Duration = Duration::from_secs(1);
 const POLLS: usize = 10;
 
 pub(super) struct GreedyTenant<'a> {
-    site: &'a Site,
+    site: &'a TortureHosts,
     takes_part: bool,
     /// Its backends that were killed for their limit.
     stopped: AtomicUsize,
 }
 
 impl<'a> GreedyTenant<'a> {
-    pub(super) fn new(site: &'a Site, minutes: f64) -> Self {
+    pub(super) fn new(site: &'a TortureHosts, minutes: f64) -> Self {
         Self { site, takes_part: minutes >= MINUTES_MIN, stopped: AtomicUsize::new(0) }
     }
 

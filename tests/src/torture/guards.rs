@@ -1,7 +1,7 @@
 //! Guards that stall and never continue, or whose backend uses up a resource. Their keys must be free again all the same.
 
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site, poll_until};
+use super::site::{Node, TortureHosts, poll_until};
 use crate::checker::history::boot_us;
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
@@ -17,7 +17,7 @@ const HOGS: [&str; 4] = ["cpu:1000", "processes:200", "memory:512", "output:4096
 /// Far longer than its lease, in milliseconds.
 const HOG_LIVES_MS: u64 = 30_000;
 
-impl Site {
+impl TortureHosts {
     /// Starts a backend that uses up a resource and ignores SIGTERM, and lets its lease run out.
     pub(super) async fn run_hog(&self, planned: Planned, target: &mut String) -> Result<u64, String> {
         let key = format!("greedy-{}", planned.at_ms);

@@ -1,7 +1,7 @@
 //! Programs that contend for locks: concurrent tasks of the Rust client, whose calls share requests, and plain
 //! requests that wait at each controller. A lock passes between them by the leader's hand-over.
 
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::checker::history::boot_us;
 use crate::hosts::HostClient;
 use futures::future::join_all;
@@ -42,7 +42,7 @@ pub(super) struct Lockers(Vec<Tenure>);
 
 impl Lockers {
     /// Acquires and releases locks until the run stops.
-    pub(super) async fn run(site: &Site, stop: &Arc<AtomicBool>) -> Self {
+    pub(super) async fn run(site: &TortureHosts, stop: &Arc<AtomicBool>) -> Self {
         let urls = Vec::from_iter(site.controllers.iter().map(|node| node.url.clone()));
         let clients =
             site.clients.iter().map(|host| host.handle().spawn(run_client(urls.clone(), Arc::clone(stop))));

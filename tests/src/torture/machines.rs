@@ -2,7 +2,7 @@
 
 use super::faults::{EXIT_WITHIN, take};
 use super::schedule::{Fault, Planned};
-use super::site::{ENGINE_DRONE, Node, Site, install_backend};
+use super::site::{ENGINE_DRONE, Node, TortureHosts, install_backend};
 use crate::checker::history::boot_us;
 use crate::hosts::Host;
 use nix::sys::signal::Signal;
@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::sleep;
 
-impl Site {
+impl TortureHosts {
     /// Makes one of these faults, and waits until the drone can be scheduled to again.
     pub(super) async fn change_machine(
         &self,

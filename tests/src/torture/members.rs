@@ -1,11 +1,11 @@
 //! Changes of the membership, as an operator makes them, while other faults are there.
 
-use super::site::{Node, Site, poll_until};
+use super::site::{Node, TortureHosts, poll_until};
 use holdfast_api::http::{ClusterInfo, MemberChangeResult, MemberInfo};
 use reqwest::Method;
 use serde_json::json;
 
-impl Site {
+impl TortureHosts {
     async fn listed(&self, is_meant: impl Fn(&MemberInfo) -> bool) -> Result<Option<MemberInfo>, String> {
         let info: ClusterInfo = self.command(Method::GET, "/ctrl/cluster", None).await?.ok();
         Ok(info.members.into_iter().find(is_meant))

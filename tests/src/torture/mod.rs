@@ -2,7 +2,7 @@
 //! answered and checkers judge it.
 //!
 //! ```text
-//!   Schedule ──▶ faults ──▶ Site: 3 controllers and a spare, 3 drones, 3 hosts of clients
+//!   Schedule ──▶ faults ──▶ TortureHosts: 3 controllers and a spare, 3 drones, 3 hosts of clients
 //!   (from a seed)             │
 //!                             ├── clients ───┐
 //!                             ├── holders ───┼──▶ History ──▶ linearizable? ──┐

@@ -4,7 +4,7 @@
 
 use super::faults::pick;
 use super::peer_certificates::{CertificateFlaw, LOADED_WITHIN};
-use super::site::Site;
+use super::site::TortureHosts;
 use crate::harness::fill_disk_leaving;
 use crate::hosts::Host;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 /// Half of the default `--disk-reserve`: no controller may lead, but no write to a disk fails.
 const LEFT_BYTES: u64 = 32 << 20;
 
-impl Site {
+impl TortureHosts {
     /// Locks the controllers in their order, as a power cut of all does.
     async fn lock_controllers(&self) -> Vec<MutexGuard<'_, Host>> {
         let mut hosts = Vec::new();

@@ -3,7 +3,7 @@
 use super::faults::{pick, take};
 use super::file_keys::TEARING;
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site};
+use super::site::{Node, TortureHosts};
 use super::store::StoreFault;
 use crate::harness::{FileSystem, PowerCut};
 use crate::hosts::{Host, Line};
@@ -35,7 +35,7 @@ impl PowerCutCounts {
     }
 }
 
-impl Site {
+impl TortureHosts {
     /// Cuts the power of these machines together, and boots them after `lasts`.
     async fn cut_power(&self, mut hit: Vec<(&Node, MutexGuard<'_, Host>)>, cut: PowerCut, lasts: Duration) {
         // A machine without power closes no connection.

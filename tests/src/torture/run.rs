@@ -10,7 +10,7 @@ use super::lockers::Lockers;
 use super::progress::{self, LastingPlan};
 use super::report::{RunRecord, alarming_lines, judge, list_problems};
 use super::schedule::{Bars, Fault, Focus, Planned, schedule};
-use super::site::{Site, poll_until};
+use super::site::{TortureHosts, poll_until};
 use super::templates::TemplateKeys;
 use super::timeline;
 use super::verdicts::VerdictPeriod;
@@ -66,7 +66,11 @@ pub struct Options {
 }
 
 /// Makes the faults at their times. Ends early if something is wrong or a signal asks for it.
-async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String>) -> io::Result<Vec<Made>> {
+async fn make_faults(
+    site: &TortureHosts,
+    planned: &[Planned],
+    problems: &mut Vec<String>,
+) -> io::Result<Vec<Made>> {
     let begin = Instant::now();
     let mut made = Vec::new();
     let mut running = FuturesUnordered::new();
@@ -109,7 +113,7 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
 }
 
 /// Waits until every member has compared its state with the others' and agrees.
-async fn all_agree(site: &Site) -> Result<(), String> {
+async fn all_agree(site: &TortureHosts) -> Result<(), String> {
     for node in site.members() {
         poll_until(&format!("{} agrees with the others", node.name), async || {
             let agreement = node.client.local_view(&node.url).await?.checksum_agreement;
@@ -174,7 +178,7 @@ fn plan(options: &Options, minutes: f64, dir: &Path) -> io::Result<Vec<Planned>>
 async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
     let has_engine = false;
-    let site = Site::make(dir, has_engine, options).await?;
+    let site = TortureHosts::make(dir, has_engine, options).await?;
     let mut file_keys = FileKeys::new(&site);
     let greedy = GreedyTenant::new(&site, minutes);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
@@ -215,7 +219,7 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
 }
 
 /// Starts the simulated drones, which run until `stop` is set.
-fn start_holders(site: &Site, seed: u64, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
+fn start_holders(site: &TortureHosts, seed: u64, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
     let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
     let start = |number: usize| {
         let history = Arc::clone(&site.history);
@@ -245,7 +249,7 @@ fn judge_verdicts(
 async fn faults_around_verdicts(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
     let has_engine = false;
-    let site = Site::make(dir, has_engine, options).await?;
+    let site = TortureHosts::make(dir, has_engine, options).await?;
     if let Err(problem) = site.form().await {
         return Ok((list_problems(&[problem]), false));
     }
@@ -300,7 +304,7 @@ async fn faults_around_verdicts(options: &Options, minutes: f64, dir: &Path) -> 
 async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
     let planned = plan(options, minutes, dir)?;
     let has_engine = planned.iter().any(|planned| planned.fault == Fault::EngineRestart);
-    let site = Site::make(dir, has_engine, options).await?;
+    let site = TortureHosts::make(dir, has_engine, options).await?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     let mut template_keys = TemplateKeys::new(&site);
     let mut file_keys = FileKeys::new(&site);

@@ -218,7 +218,7 @@ impl LineFaults {
 
 /// All hosts of a run, and those who watch them. Everything ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct TortureHosts {
     /// Those of the members and the spare.
     pub(super) controllers: Vec<Node>,
     pub(super) certificates: PeerCertificates,
@@ -251,7 +251,7 @@ pub(super) struct Site {
     pub(super) dir: PathBuf,
 }
 
-impl Site {
+impl TortureHosts {
     /// Makes the hosts, with logs and history in `dir`. None of our programs runs on them yet.
     pub(super) async fn make(dir: &Path, has_engine: bool, options: &Options) -> std::io::Result<Self> {
         let Options { has_built_in_store, isolates_backends, .. } = *options;

@@ -4,7 +4,7 @@
 //! the proxies then race with the leader. After the faults they must also get past a drone that lacks their program.
 
 use super::report::{RunRecord, is_write};
-use super::site::{EXPIRY_MS, PROXIES, Site, poll_until};
+use super::site::{EXPIRY_MS, PROXIES, TortureHosts, poll_until};
 use crate::checker::Life;
 use crate::checker::kept::KeptPeriod;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder, boot_ms, deliveries};
@@ -42,7 +42,7 @@ pub(super) type Visits = (String, Vec<Responder>);
 
 /// The keys of a run.
 pub(super) struct TemplateKeys<'a> {
-    site: &'a Site,
+    site: &'a TortureHosts,
     urls: Vec<KeyUrl>,
     /// The file in which the backends record their requests.
     requests: PathBuf,
@@ -51,7 +51,7 @@ pub(super) struct TemplateKeys<'a> {
 }
 
 impl<'a> TemplateKeys<'a> {
-    pub(super) fn new(site: &'a Site) -> Self {
+    pub(super) fn new(site: &'a TortureHosts) -> Self {
         let requests = site.dir.join("requests.txt");
         Self { site, urls: Vec::new(), requests, drone_lost_ms: Cell::default() }
     }

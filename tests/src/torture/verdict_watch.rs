@@ -5,7 +5,7 @@
 
 use super::faults::Made;
 use super::report::is_write;
-use super::site::{Node, Site};
+use super::site::{Node, TortureHosts};
 use super::verdicts::{VerdictPeriod, VerdictSample};
 use crate::checker::history::boot_us;
 use futures::StreamExt;
@@ -23,7 +23,7 @@ const ACQUISITIONS_PER_SAMPLE: usize = 4;
 /// Longer than all of a controller's deadlines for a verdict together.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(8);
 
-impl Site {
+impl TortureHosts {
     /// Samples the verdict until `faults` returns. Problems of the `expected` kinds are left out of each
     /// sample: the run's own keys cause them, and they would hide a verdict that misses an outage.
     pub(super) async fn watch_verdicts(

@@ -2,7 +2,7 @@
 //! key of its own.
 
 use super::browser::{Brand, Browser, Tab};
-use super::site::{BOARD, Site};
+use super::site::{BOARD, EmbeddingCluster};
 use reqwest::Url;
 use serde_json::json;
 
@@ -28,7 +28,7 @@ async fn take_all_steps(brand: Brand) {
     let Some(mut browser) = Browser::start(brand).await else {
         return;
     };
-    let mut site = Box::pin(Site::start(2)).await;
+    let mut site = Box::pin(EmbeddingCluster::start(2)).await;
     Box::pin(fetches(&mut browser, &site)).await;
     Box::pin(frames(&mut browser, &site)).await;
     Box::pin(pages_without_a_token(&mut browser, &site)).await;
@@ -52,7 +52,7 @@ async fn blank_page(browser: &mut Browser, origin: &str) -> Tab {
 }
 
 /// Opens a tab by a link from another site.
-async fn open_link(browser: &mut Browser, site: &Site, url: &str, text: &str) -> Tab {
+async fn open_link(browser: &mut Browser, site: &EmbeddingCluster, url: &str, text: &str) -> Tab {
     let tab = blank_page(browser, &site.foreign).await;
     browser.follow(&tab, url, text).await;
     tab
@@ -65,7 +65,7 @@ fn ask(url: &str, init: &str) -> String {
     )
 }
 
-async fn fetches(browser: &mut Browser, site: &Site) {
+async fn fetches(browser: &mut Browser, site: &EmbeddingCluster) {
     browser.step("a URL, a preflight and a request that asks not to wake its key start nothing");
     let (url, brief) = (site.url("fetched", "ann").await, site.url_for("fetched", "ann", 1_000).await);
     let tab = blank_page(browser, &site.owner).await;
@@ -104,7 +104,7 @@ async fn fetches(browser: &mut Browser, site: &Site) {
     browser.close(tab).await;
 }
 
-async fn frames(browser: &mut Browser, site: &Site) {
+async fn frames(browser: &mut Browser, site: &EmbeddingCluster) {
     browser.step("a frame works although the browser keeps third-party cookies from it");
     let url = site.url("framed", "ann").await;
     let show = |url: &str| {
@@ -129,7 +129,7 @@ async fn frames(browser: &mut Browser, site: &Site) {
     browser.close(owner).await;
 }
 
-async fn pages_without_a_token(browser: &mut Browser, site: &Site) {
+async fn pages_without_a_token(browser: &mut Browser, site: &EmbeddingCluster) {
     browser.step("only the key's own page can use the cookie");
     let (url, sibling) = (site.url("victim", "ann").await, site.url("sibling", "eve").await);
     let attempts = format!("({WITHOUT_TOKEN})({:?})", origin(&url));
@@ -148,7 +148,7 @@ async fn pages_without_a_token(browser: &mut Browser, site: &Site) {
     browser.close(tab).await;
 }
 
-async fn tabs(browser: &mut Browser, site: &Site, key: &str, has_worker: bool) {
+async fn tabs(browser: &mut Browser, site: &EmbeddingCluster, key: &str, has_worker: bool) {
     browser.step("a link opens the key");
     let (ann, bob) = (site.url(key, "ann").await, site.url(key, "bob").await);
     let own = origin(&ann);
@@ -188,7 +188,7 @@ async fn add_note(browser: &mut Browser, tab: &Tab, text: &str) {
     browser.wait_text(tab, "Saved.").await;
 }
 
-async fn the_guide(browser: &mut Browser, site: &mut Site) {
+async fn the_guide(browser: &mut Browser, site: &mut EmbeddingCluster) {
     browser.step("the guide's page saves a note");
     let ann = browser.open(&format!("{}/?user=ann", site.owner), "Connected.").await;
     add_note(browser, &ann, "milk").await;

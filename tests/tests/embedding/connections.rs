@@ -1,6 +1,6 @@
 //! What needs a real controller, drone and proxy together, but no browser.
 
-use super::site::Site;
+use super::site::EmbeddingCluster;
 use crate::support::wait_proxy;
 use futures::StreamExt;
 use holdfast_api::AccessRole;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use tokio_tungstenite::{WebSocketStream, client_async};
 
 /// Sends a request for a key URL to a proxy.
-async fn send(site: &Site, proxy: SocketAddr, method: Method, url: &str, path: &str) -> Answer {
+async fn send(site: &EmbeddingCluster, proxy: SocketAddr, method: Method, url: &str, path: &str) -> Answer {
     let url = Url::parse(url).unwrap();
     let headers = [("host", url.authority()), ("x-verified-proxy-secret", "forged")];
     let body = (method == Method::POST).then(|| b"milk".to_vec());
@@ -24,7 +24,7 @@ async fn send(site: &Site, proxy: SocketAddr, method: Method, url: &str, path: &
 }
 
 /// Opens a WebSocket and a response that never ends.
-async fn listen(site: &Site, url: &str) -> (WebSocketStream<TcpStream>, Response) {
+async fn listen(site: &EmbeddingCluster, url: &str) -> (WebSocketStream<TcpStream>, Response) {
     let url = Url::parse(url).unwrap();
     let (host, query, proxy) = (url.authority(), url.query().unwrap(), site.proxy_address);
     let connection = TcpStream::connect(proxy).await.unwrap();
@@ -43,7 +43,7 @@ async fn assert_changed(socket: &mut WebSocketStream<TcpStream>) {
 
 #[tokio::test]
 async fn a_backend_gets_its_own_proxy_secret_with_every_request_through_the_proxy() {
-    let site = Site::start(1).await;
+    let site = EmbeddingCluster::start(1).await;
     let (http, proxy) = (&site.cluster.http, site.proxy_address);
     let url = site.url("woken", "ann").await;
     let [variable, header]: [String; 2] = send(&site, proxy, Method::GET, &url, "/secrets").await.ok();
@@ -67,7 +67,7 @@ async fn a_backend_gets_its_own_proxy_secret_with_every_request_through_the_prox
 
 #[tokio::test]
 async fn a_revocation_closes_the_websocket_and_the_stream_of_its_user_alone() {
-    let site = Site::start(1).await;
+    let site = EmbeddingCluster::start(1).await;
     let (ann, bob) = (site.url("doc", "ann").await, site.url("doc", "bob").await);
     let (mut anns_socket, mut anns_stream) = listen(&site, &ann).await;
     let (mut bobs_socket, mut bobs_stream) = listen(&site, &bob).await;
@@ -94,7 +94,7 @@ async fn a_revocation_closes_the_websocket_and_the_stream_of_its_user_alone() {
 
 #[tokio::test]
 async fn a_proxy_of_another_cluster_refuses_a_key_url_and_starts_nothing() {
-    let mut site = Site::start(1).await;
+    let mut site = EmbeddingCluster::start(1).await;
     let (mut other, address) = site.cluster.prepare_proxy();
     other.set_flag("--cluster", "other.test");
     other.set_env("HOLDFAST_TOKEN", &site.cluster.create_token("other", AccessRole::Proxy, None).await);

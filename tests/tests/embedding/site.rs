@@ -18,7 +18,7 @@ pub const BOARD: &str = "board-1";
 /// Short, since a test waits for it, but long enough for a machine that also runs a browser.
 const BOARD_TTL_MS: u64 = 8_000;
 
-pub struct Site {
+pub struct EmbeddingCluster {
     proxy: Process,
     web: Child,
     pub cluster: Cluster,
@@ -31,7 +31,7 @@ pub struct Site {
     bearer: String,
 }
 
-impl Site {
+impl EmbeddingCluster {
     /// The template `board` runs the guide's backend, and `app` runs `app.py`.
     pub async fn start(drones: usize) -> Self {
         let mut cluster = Cluster::builder().controllers(1).drones(drones).files().tokens().start().await;
@@ -111,7 +111,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for EmbeddingCluster {
     fn drop(&mut self) {
         // Both fail only if it has ended.
         let _ = (self.web.kill(), self.web.wait());

@@ -4,7 +4,7 @@
 use super::exec::{output_of, sleeper, start_backend};
 use super::key::Key;
 use super::service::plan;
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesStores;
 use holdfast_api::key_settings::KnownKeyPage;
@@ -27,7 +27,7 @@ async fn a_move_looks_like_a_restart_on_one_machine_and_an_import_belongs_to_the
     if let Err(error) = File::options().write(true).open("/proc/sys/kernel/ns_last_pid") {
         return skip(format!("the next process id cannot be set: {error}"));
     }
-    let site = Site::start(plan().drones(2).files()).await;
+    let site = FilesCluster::start(plan().drones(2).files()).await;
     let source = tempfile::tempdir().unwrap();
     let script = "mkdir sub; echo imported >sub/one; touch two; chown 1234 sub; chown 4321 sub/one; tar -cf tree.tar sub two";
     let tar = Command::new("sh").args(["-ec", script]).current_dir(&source).output().await.unwrap();
@@ -60,7 +60,7 @@ async fn a_move_looks_like_a_restart_on_one_machine_and_an_import_belongs_to_the
 
 #[tokio::test]
 async fn reading_a_sqlite_database_in_wal_mode_adds_nothing_to_the_history() {
-    let site = Site::start(plan().files()).await;
+    let site = FilesCluster::start(plan().files()).await;
     let key = sleeper("", None);
     let visit = async |statements: &str| {
         let backend = start_backend(&site, &key).await;
@@ -85,13 +85,13 @@ async fn reading_a_sqlite_database_in_wal_mode_adds_nothing_to_the_history() {
 struct Hosted {
     _proxy: Process,
     address: SocketAddr,
-    site: Site,
+    site: FilesCluster,
     key: Key,
 }
 
 impl Hosted {
     async fn start() -> Self {
-        let mut site = Site::start(plan().files()).await;
+        let mut site = FilesCluster::start(plan().files()).await;
         let (proxy, address) = site.cluster.start_proxy();
         let server = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/headers_server.py");
         let mut key =

@@ -1,7 +1,7 @@
 //! Saves make progress although a key's backends keep restarting, and one that takes too long is reported.
 
 use super::key::{Key, LARGE_BYTES};
-use super::site::Site;
+use super::site::FilesCluster;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::SaveKind;
@@ -13,7 +13,7 @@ use std::time::Duration;
 #[tokio::test]
 async fn an_upload_outlives_its_backend_and_is_reported_once_it_is_overdue() {
     let store = Store::start().await;
-    let site = Site::start(store.plan().drone_env("HOLDFAST_FILES_OVERDUE_AFTER", "5s")).await;
+    let site = FilesCluster::start(store.plan().drone_env("HOLDFAST_FILES_OVERDUE_AFTER", "5s")).await;
     let mut key = Key::plain(&site.cluster, "k");
     key.config["files"] = json!({"save": "interval", "every_seconds": 1});
     key.script = format!("[ -e ballast ] || head -c {LARGE_BYTES} /dev/urandom >ballast");

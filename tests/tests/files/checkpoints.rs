@@ -1,14 +1,14 @@
 //! Named saves, the restore of a running key, and forks.
 
 use super::key::Key;
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_api::AccessRole;
 use holdfast_api::files::{FilesHistory, SaveKind};
 use holdfast_tests::harness::Cluster;
 use serde_json::{Value, json};
 
 /// Another key that must find the same rows.
-fn renamed(site: &Site, key: &Key, name: &str) -> Key {
+fn renamed(site: &FilesCluster, key: &Key, name: &str) -> Key {
     let mut twin = Key::plain(&site.cluster, name);
     twin.rows.clone_from(&key.rows);
     twin.last_row = key.last_row;
@@ -17,7 +17,7 @@ fn renamed(site: &Site, key: &Key, name: &str) -> Key {
 
 #[tokio::test]
 async fn a_running_key_goes_back_to_a_named_save_and_is_forked_by_a_drone() {
-    let site = Site::start(Cluster::builder().controllers(1).drones(1).files()).await;
+    let site = FilesCluster::start(Cluster::builder().controllers(1).drones(1).files()).await;
     let mut key = Key::plain(&site.cluster, "k");
     site.wake(&mut key).await;
     site.holdfast(&["files", "save", "k", "--name", "good"], 0).await;
@@ -59,7 +59,7 @@ async fn a_running_key_goes_back_to_a_named_save_and_is_forked_by_a_drone() {
 }
 
 /// Returns the response's status.
-async fn post(site: &Site, token: &str, action: &str, body: Value) -> u16 {
+async fn post(site: &FilesCluster, token: &str, action: &str, body: Value) -> u16 {
     let request = site.cluster.http.raw.post(format!("{}/ctrl/key/files/{action}", site.url()));
     let request = request.bearer_auth(token).header("content-type", "application/json");
     request.body(body.to_string()).send().await.unwrap().status().as_u16()
@@ -67,7 +67,7 @@ async fn post(site: &Site, token: &str, action: &str, body: Value) -> u16 {
 
 #[tokio::test]
 async fn a_connect_token_uses_checkpoints_only_where_the_template_allows_and_a_fork_outlives_its_source() {
-    let site = Site::start(Cluster::builder().drones(1).built_in_files().tokens()).await;
+    let site = FilesCluster::start(Cluster::builder().drones(1).built_in_files().tokens()).await;
     let mut keys = ["open", "closed"].map(|name| {
         let mut key = Key::plain(&site.cluster, name);
         key.template = Some(name);

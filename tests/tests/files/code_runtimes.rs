@@ -4,7 +4,7 @@ use super::exec::{output_of, sleeper, start_backend};
 use super::image::Image;
 use super::key::Key;
 use super::service::plan;
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::Cluster;
 use nix::unistd::Uid;
@@ -16,7 +16,7 @@ const TEMPLATE: &str = "app";
 const READ_VERSION: &str = r#"cat "$HOLDFAST_CODE_DIR/version""#;
 
 /// Runs `templates put` or `templates deploy` with code that only its owner can read.
-async fn ship(site: &Site, command: &str, key: &Key, version: &str) {
+async fn ship(site: &FilesCluster, command: &str, key: &Key, version: &str) {
     let dir = tempfile::tempdir().unwrap();
     for (name, text, mode) in [("version", version, 0o600), ("run", "#!/bin/sh\nexec sleep 600\n", 0o700)] {
         fs::write(dir.path().join(name), text).unwrap();
@@ -28,13 +28,13 @@ async fn ship(site: &Site, command: &str, key: &Key, version: &str) {
     site.holdfast(&["templates", command, TEMPLATE, file, "--code", dir], 0).await;
 }
 
-async fn assert_mounted_read_only(site: &Site) {
+async fn assert_mounted_read_only(site: &FilesCluster) {
     let mounts = output_of(site, "cat /proc/self/mountinfo").await;
     assert!(mounts.contains(" /run/holdfast-code ro,"), "{mounts}");
     assert_eq!(output_of(site, "echo $HOLDFAST_CODE_DIR").await, "/run/holdfast-code");
 }
 
-async fn version_at_next_start(site: &Site, key: &Key) -> String {
+async fn version_at_next_start(site: &FilesCluster, key: &Key) -> String {
     let backend = start_backend(site, key).await;
     let version = output_of(site, READ_VERSION).await;
     site.end(&backend).await;
@@ -44,7 +44,7 @@ async fn version_at_next_start(site: &Site, key: &Key) -> String {
 #[tokio::test]
 async fn cached_code_is_repaired_and_serves_a_rollback_without_the_store() {
     let s3 = S3::start().await;
-    let mut site = Site::start(plan().files_store(&s3.url(), &s3.variables())).await;
+    let mut site = FilesCluster::start(plan().files_store(&s3.url(), &s3.variables())).await;
     let mut key = sleeper("", None);
     let user = Uid::effective().is_root().then_some("nobody");
     let executable = json!({"command": ["/run/holdfast-code/run"], "user": user});
@@ -76,7 +76,7 @@ async fn cached_code_is_repaired_and_serves_a_rollback_without_the_store() {
 #[tokio::test]
 async fn a_container_keeps_the_code_that_it_was_started_with() {
     let Some(image) = Image::workspace("sh cat sleep") else { return };
-    let site = Site::start(image.on(Cluster::builder().controllers(1).files())).await;
+    let site = FilesCluster::start(image.on(Cluster::builder().controllers(1).files())).await;
     let mut key = sleeper("", None);
     key.config["executable"] = json!({"image": image.tag(), "pull_policy": "Never"});
     key.template = Some(TEMPLATE);

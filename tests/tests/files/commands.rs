@@ -1,14 +1,14 @@
 //! `holdfast files`, on a `file://` store.
 
 use super::key::Key;
-use super::site::{Site, export};
+use super::site::{FilesCluster, export};
 use holdfast_api::files::{FilesHistory, FilesState, Save, SaveKind};
 use holdfast_tests::harness::Cluster;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-async fn site() -> Site {
-    Site::start(Cluster::builder().controllers(1).drones(2).files()).await
+async fn site() -> FilesCluster {
+    FilesCluster::start(Cluster::builder().controllers(1).drones(2).files()).await
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ fn damage_last_manifest(store: &str, key: &Key, damage: Damage) {
     if damage == Damage::Remove { fs::remove_file(manifest) } else { fs::write(manifest, bytes) }.unwrap();
 }
 
-async fn history(site: &Site, key: &Key) -> Vec<Save> {
+async fn history(site: &FilesCluster, key: &Key) -> Vec<Save> {
     site.get(&format!("key/files/history?name={}", key.name)).await.ok::<FilesHistory>().saves
 }
 
@@ -139,7 +139,8 @@ async fn after_a_take_over_a_damaged_largest_save_stops_starts_and_none_of_the_r
     export(&keys[1], &store, &[], &archive).await;
     keys.iter().for_each(|key| damage_last_manifest(&store, key, Damage::FlipBit));
 
-    let site = Site { cluster: Cluster::builder().controllers(1).files_store(&store, &[]).start().await };
+    let site =
+        FilesCluster { cluster: Cluster::builder().controllers(1).files_store(&store, &[]).start().await };
     site.wait_reported("files take-over").await;
     site.holdfast(&["files", "take-over", "--yes"], 0).await;
     for key in &mut keys {

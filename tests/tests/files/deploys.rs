@@ -4,7 +4,7 @@
 use super::database::Engine;
 use super::key::{Key, saved_at_the_end};
 use super::service::{Service, Setup, plan};
-use super::site::{Site, export, untar};
+use super::site::{FilesCluster, export, untar};
 use super::store::Store;
 use crate::cli::cluster_status;
 use holdfast_api::files::SaveKind;
@@ -19,7 +19,7 @@ const TEMPLATE: &str = "app";
 const RUINS_THE_DATABASE: &str = "rm -f rows.db*; touch migrated; exit 1";
 
 /// The key `a` with a version that refuses migrated files. Each key of its template takes a lock of its own.
-fn old_version(site: &Site) -> Key {
+fn old_version(site: &FilesCluster) -> Key {
     let mut key = named(&Key::plain(&site.cluster, ""), "a");
     key.script = "[ ! -e migrated ] || exit 1".to_owned();
     key
@@ -31,7 +31,7 @@ fn named(key: &Key, name: &str) -> Key {
     key
 }
 
-async fn versions<const N: usize>(site: &Site, keys: [&str; N]) -> [u64; N] {
+async fn versions<const N: usize>(site: &FilesCluster, keys: [&str; N]) -> [u64; N] {
     let mut versions = [0; N];
     for (version, key) in versions.iter_mut().zip(keys) {
         *version = site.cluster.client().get_key(key, "").await.unwrap().template_version.unwrap();

@@ -3,7 +3,7 @@
 use super::image::Image;
 use super::key::Key;
 use super::shell::{ShellService, make_tree};
-use super::site::{Site, export};
+use super::site::{FilesCluster, export};
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG};
 use nix::sys::signal::Signal;
 use reqwest::Method;
@@ -19,12 +19,12 @@ fn plan() -> ClusterBuilder {
     Cluster::builder().controllers(1).drones(2).files()
 }
 
-async fn exported_rows(site: &Site, key: &Key) -> Vec<u64> {
+async fn exported_rows(site: &FilesCluster, key: &Key) -> Vec<u64> {
     export(key, &site.files(key).await.store, &[], &site.cluster.dir().join("save.tar")).await
 }
 
 /// Each visit checks that the backend finds exactly `key.rows`, and adds the next row.
-async fn follow_excluded_rows(site: &Site, mut key: Key) {
+async fn follow_excluded_rows(site: &FilesCluster, mut key: Key) {
     key.config["files"]["exclude"] = json!(["row-[24]"]);
     site.visit(0, &mut key).await;
     site.visit(0, &mut key).await;
@@ -53,14 +53,14 @@ async fn follow_excluded_rows(site: &Site, mut key: Key) {
 
 #[tokio::test]
 async fn an_excluded_file_stays_on_its_drone_and_is_saved_only_once_its_pattern_is_dropped() {
-    let site = Site::start(plan()).await;
+    let site = FilesCluster::start(plan()).await;
     follow_excluded_rows(&site, Key::plain(&site.cluster, "k")).await;
 }
 
 #[tokio::test]
 async fn an_excluded_file_of_a_watched_key_stays_on_its_drone_and_is_saved_only_once_its_pattern_is_dropped()
 {
-    let site = Site::start(plan()).await;
+    let site = FilesCluster::start(plan()).await;
     let mut key = Key::plain(&site.cluster, "k");
     key.script = format!("if [ ! -d tree ]; then {}; fi", make_tree(WATCHED_FILES));
     follow_excluded_rows(&site, key).await;
@@ -69,7 +69,7 @@ async fn an_excluded_file_of_a_watched_key_stays_on_its_drone_and_is_saved_only_
 #[tokio::test]
 async fn an_excluded_file_of_a_container_stays_on_its_drone_and_is_saved_only_once_its_pattern_is_dropped() {
     let Some(image) = Image::import() else { return };
-    let site = Site::start(image.on(plan())).await;
+    let site = FilesCluster::start(image.on(plan())).await;
     follow_excluded_rows(&site, Key::container(&image.tag())).await;
 }
 

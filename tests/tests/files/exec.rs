@@ -2,7 +2,7 @@
 
 use super::key::Key;
 use super::service::plan;
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::{BackendStatus, TerminationReason};
 use holdfast_client::Execution;
@@ -27,7 +27,7 @@ pub fn sleeper(script: &str, user: Option<&str>) -> Key {
 }
 
 /// Starts the key, and returns the id of its backend once that is ready.
-pub async fn start_backend(site: &Site, key: &Key) -> String {
+pub async fn start_backend(site: &FilesCluster, key: &Key) -> String {
     let id = site.connect(key).await;
     site.cluster.assert_ready(&id).await;
     id
@@ -38,7 +38,7 @@ pub fn shell(script: &str) -> ExecRequest {
     ExecRequest::new("k", ["sh", "-c", &format!("cd \"${{HOLDFAST_FILES_DIR:-.}}\"\n{script}")])
 }
 
-pub async fn start(site: &Site, request: &ExecRequest) -> Execution {
+pub async fn start(site: &FilesCluster, request: &ExecRequest) -> Execution {
     site.cluster.client().exec(request).await.unwrap()
 }
 
@@ -57,7 +57,7 @@ pub async fn finish(execution: Execution) -> Ended {
 }
 
 /// Runs a script in the backend of the key `k`. It must succeed.
-pub async fn output_of(site: &Site, script: &str) -> String {
+pub async fn output_of(site: &FilesCluster, script: &str) -> String {
     let Ended { stdout, stderr, code } = finish(start(site, &shell(script)).await).await;
     assert_eq!(code, Some(0), "{script}: {}", String::from_utf8_lossy(&stderr));
     String::from_utf8(stdout).unwrap().trim().to_owned()
@@ -74,7 +74,7 @@ pub async fn wait_output(execution: &Execution, text: &str) {
 
 #[tokio::test]
 async fn a_command_wakes_its_key_and_keeps_it_awake_until_it_ends() {
-    let site = Site::start(plan().files()).await;
+    let site = FilesCluster::start(plan().files()).await;
     let mut key = sleeper("", None);
     key.config["max_idle_seconds"] = json!(4);
     site.templates("put", "app", &key, 0).await;
@@ -87,7 +87,7 @@ async fn a_command_wakes_its_key_and_keeps_it_awake_until_it_ends() {
 
 #[tokio::test]
 async fn a_command_waits_out_a_slow_start() {
-    let site = Site::start(plan().files()).await;
+    let site = FilesCluster::start(plan().files()).await;
     let mut key = Key::plain(&site.cluster, "k");
     key.script = "sleep 5; touch migrated".to_owned();
     site.connect(&key).await;
@@ -96,7 +96,7 @@ async fn a_command_waits_out_a_slow_start() {
 
 #[tokio::test]
 async fn a_command_outlasts_the_leader_but_not_its_key_and_a_drone_can_refuse_it() {
-    let mut site = Site { cluster: Cluster::builder().start().await };
+    let mut site = FilesCluster { cluster: Cluster::builder().start().await };
     let first = site.cluster.connect_ready("first").await.backend_id;
     let echo = start(&site, &ExecRequest::new("first", ["cat"]).with_stdin(true)).await;
     assert!(echo.write(b"before ").await.unwrap());

@@ -4,7 +4,7 @@ use super::exec::{Ended, finish, output_of, shell, sleeper, start, start_backend
 use super::image::{IMAGE_UID, Image};
 use super::key::Key;
 use super::service::plan;
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_api::exec::{ExecRequest, TerminalSize};
 use holdfast_client::Execution;
 use holdfast_tests::harness::{Cluster, LONG};
@@ -18,7 +18,7 @@ fn at_terminal(script: &str) -> ExecRequest {
 }
 
 /// Starts a command, and waits until it prints `up`.
-async fn start_up(site: &Site, request: &ExecRequest) -> Execution {
+async fn start_up(site: &FilesCluster, request: &ExecRequest) -> Execution {
     let execution = start(site, request).await;
     wait_output(&execution, "up").await;
     execution
@@ -30,7 +30,7 @@ fn locked(dir: &str) -> String {
     format!("mkdir {dir}; cd {dir}; exec 9>lock; flock 9")
 }
 
-async fn streams_and_exit_code_arrive_after_the_save(site: &Site, key: &Key) {
+async fn streams_and_exit_code_arrive_after_the_save(site: &FilesCluster, key: &Key) {
     let input: Vec<u8> = (0..1_u32 << 20).map(|at| (at % 251) as u8).collect();
     let copy = start(site, &shell("cat >large; cat large; echo problem >&2; exit 7").with_stdin(true)).await;
     assert!(copy.write(&input).await.unwrap());
@@ -44,7 +44,7 @@ async fn streams_and_exit_code_arrive_after_the_save(site: &Site, key: &Key) {
     assert_eq!(output_of(site, "cat").await, "");
 }
 
-async fn directory_and_variables_apply(site: &Site) {
+async fn directory_and_variables_apply(site: &FilesCluster) {
     let mut request =
         ExecRequest::new("k", ["sh", "-c", "echo \"$(pwd -P) $WORD $PORT $SESSION_BACKEND_KEY\""]);
     request.env = [("WORD", "a=b c"), ("PORT", "1")].map(|(name, value)| (name.into(), value.into())).into();
@@ -61,7 +61,7 @@ async fn directory_and_variables_apply(site: &Site) {
     }
 }
 
-async fn a_terminal_follows_its_size(site: &Site) {
+async fn a_terminal_follows_its_size(site: &FilesCluster) {
     let script = r#"for size in '24 80' '40 100'; do
         until [ "$(stty size)" = "$size" ]; do sleep 0.1; done; echo "$TERM $size"
     done"#;
@@ -71,7 +71,7 @@ async fn a_terminal_follows_its_size(site: &Site) {
     assert_eq!(finish(terminal).await.stdout, b"xterm-256color 40 100\r\n");
 }
 
-async fn a_terminal_passes_every_byte_and_erases_whole_characters(site: &Site) {
+async fn a_terminal_passes_every_byte_and_erases_whole_characters(site: &FilesCluster) {
     let echo = start_up(site, &at_terminal("stty raw -echo -iexten; printf up; cat")).await;
     // Each control key must arrive without the help of a later one.
     for keys in (0..32).map(|key| vec![key]).chain([(0..=u8::MAX).collect()]) {
@@ -95,7 +95,7 @@ async fn a_terminal_passes_every_byte_and_erases_whole_characters(site: &Site) {
 }
 
 /// Starts three commands, each of which has the first half of a file that replaces a good one at its end.
-async fn start_uploads(site: &Site, name: &str) -> Vec<Execution> {
+async fn start_uploads(site: &FilesCluster, name: &str) -> Vec<Execution> {
     let receive = "sh -c 'read first; echo up; cat >new && mv new file'; echo done";
     let script = |kind: &str, before: &str| {
         format!("{}; echo good >file; {before} {receive}", locked(&format!("{name}-{kind}")))
@@ -115,27 +115,27 @@ async fn start_uploads(site: &Site, name: &str) -> Vec<Execution> {
     uploads
 }
 
-async fn assert_uploads_end_without_effect(site: &Site, name: &str) {
+async fn assert_uploads_end_without_effect(site: &FilesCluster, name: &str) {
     let files =
         output_of(site, &format!("for dir in {name}-*; do flock $dir/lock cat $dir/file; done")).await;
     assert_eq!(files, "good\ngood\ngood", "{name}");
 }
 
-async fn a_closed_command_sees_no_end_of_input(site: &Site) {
+async fn a_closed_command_sees_no_end_of_input(site: &FilesCluster) {
     for upload in start_uploads(site, "closed").await {
         upload.close().await.unwrap();
     }
     assert_uploads_end_without_effect(site, "closed").await;
 }
 
-async fn a_closed_command_can_clean_up_and_is_then_killed_with_its_children(site: &Site) {
+async fn a_closed_command_can_clean_up_and_is_then_killed_with_its_children(site: &FilesCluster) {
     let script = "(sleep 600 &); setsid sleep 600 &
         trap 'echo cleaning; echo HUP >signal' HUP; echo up; while :; do sleep 1; done";
     start_up(site, &shell(&format!("{}; {script}", locked("trap")))).await.close().await.unwrap();
     assert_eq!(output_of(site, "flock trap/lock cat trap/signal").await, "HUP");
 }
 
-async fn a_timeout_spares_no_child(site: &Site) {
+async fn a_timeout_spares_no_child(site: &FilesCluster) {
     output_of(site, ": >timed").await;
     let script = "exec 9>timed; flock 9; nohup sleep 600 & setsid sleep 600 & trap '' HUP; sleep 600";
     let ended = finish(start(site, &shell(script).with_timeout_ms(2_000)).await).await;
@@ -145,7 +145,7 @@ async fn a_timeout_spares_no_child(site: &Site) {
 
 /// Starts one server from a command that returns, and one from a command that is interrupted. On request,
 /// each writes more than a pipe holds to both of its streams.
-async fn start_servers(site: &Site) {
+async fn start_servers(site: &FilesCluster) {
     let serve =
         "nohup sh -c 'echo up; read go <request; cat ../large && cat ../large >&2 && echo served >result' &";
     let script = |dir: &str, rest: &str| format!("{}; mkfifo request; {serve} {rest}", locked(dir));
@@ -153,17 +153,17 @@ async fn start_servers(site: &Site) {
     start_up(site, &shell(&script("server-closed", "wait")).with_stdin(true)).await.close().await.unwrap();
 }
 
-async fn assert_servers_work(site: &Site) {
+async fn assert_servers_work(site: &FilesCluster) {
     let script = "for dir in server-*; do echo >$dir/request; flock $dir/lock cat $dir/result; done";
     assert_eq!(output_of(site, script).await, "served\nserved");
 }
 
-async fn orphans_are_reaped(site: &Site) {
+async fn orphans_are_reaped(site: &FilesCluster) {
     output_of(site, "pid=$(sleep 0.2 & echo $!); while kill -0 $pid; do sleep 0.1; done").await;
 }
 
 /// `main_pid` expands to the id of a process of the backend.
-async fn assert_commands_work(site: &mut Site, mut key: Key, uid: u32, main_pid: &str) -> String {
+async fn assert_commands_work(site: &mut FilesCluster, mut key: Key, uid: u32, main_pid: &str) -> String {
     key.config["grace_seconds"] = json!(600);
     let backend = start_backend(site, &key).await;
     assert_eq!(output_of(site, "echo $(id -u) $SESSION_BACKEND_ID").await, format!("{uid} {backend}"));
@@ -191,7 +191,7 @@ async fn assert_commands_work(site: &mut Site, mut key: Key, uid: u32, main_pid:
 }
 
 /// The backend's grace period is longer than this waits.
-async fn assert_stops_promptly(site: &Site, backend: &str) {
+async fn assert_stops_promptly(site: &FilesCluster, backend: &str) {
     let last = start_up(site, &shell("echo last >word; echo up; exec sleep 600")).await;
     site.end(backend).await;
     let ended = finish(last).await;
@@ -200,7 +200,7 @@ async fn assert_stops_promptly(site: &Site, backend: &str) {
 
 #[tokio::test]
 async fn a_command_is_a_part_of_a_backend_of_processes() {
-    let mut site = Site::start(plan().files()).await;
+    let mut site = FilesCluster::start(plan().files()).await;
     let user = Uid::effective().is_root().then_some("nobody");
     let uid = user.map_or(Uid::effective(), |name| User::from_name(name).unwrap().unwrap().uid);
     let main_pid = "$(until [ -s pid ]; do sleep 0.1; done; cat pid)";
@@ -215,7 +215,7 @@ async fn a_command_is_a_part_of_a_backend_of_processes() {
 async fn a_command_is_a_part_of_a_container() {
     let programs = "sh cat flock id mkdir mkfifo mv nohup setsid sleep stty timeout";
     let Some(image) = Image::workspace(programs) else { return };
-    let mut site = Site::start(image.on(Cluster::builder().controllers(1).files())).await;
+    let mut site = FilesCluster::start(image.on(Cluster::builder().controllers(1).files())).await;
     let mut key = sleeper("", None);
     key.config["executable"] = json!({"image": image.tag(), "pull_policy": "Never"});
     let backend = assert_commands_work(&mut site, key.clone(), IMAGE_UID, "1").await;

@@ -1,7 +1,7 @@
 //! The machine with a key's unsaved files is lost.
 
 use super::key::Key;
-use super::site::{Site, export};
+use super::site::{FilesCluster, export};
 use super::store::Store;
 use holdfast_api::files::{FilesState, SaveKind};
 use holdfast_api::http::KeyPage;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 /// The first event of a key that has gone on from its last save.
-async fn resumed_event(site: &Site, from: u64) -> Value {
+async fn resumed_event(site: &FilesCluster, from: u64) -> Value {
     let url = format!("{}/ctrl/keys/watch?files=true&from={from}", site.cluster.url(0));
     let (mut response, mut text) = (site.cluster.http.raw.get(url).send().await.unwrap(), String::new());
     loop {
@@ -68,7 +68,7 @@ async fn a_key_goes_on_without_a_paused_drone_whose_late_save_changes_nothing() 
 }
 
 /// Kills `dr-0` while it has one unsaved row of each key.
-async fn lose_home(store: &Store, site: &mut Site, keys: &mut [&mut Key]) {
+async fn lose_home(store: &Store, site: &mut FilesCluster, keys: &mut [&mut Key]) {
     let mut backends = Vec::new();
     for key in keys {
         backends.push(site.wake_at(0, key).await);

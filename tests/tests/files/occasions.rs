@@ -3,7 +3,7 @@
 use super::database::Engine;
 use super::key::saved_at_the_end;
 use super::service::{Service, Setup, plan};
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::{FilesState, SaveKind};
 use holdfast_test_s3::Fault;
@@ -112,8 +112,9 @@ async fn a_new_epoch_ends_a_running_backend_and_its_successor_is_saved_again() {
     let (backend, before) = (service.backend().await, service.assert_saved().await);
 
     // A cluster that still owns its store keeps its epoch, so another one takes the store first.
-    let other =
-        Site { cluster: plan().files_store(&service.s3.url(), &service.s3.variables()).start().await };
+    let other = FilesCluster {
+        cluster: plan().files_store(&service.s3.url(), &service.s3.variables()).start().await,
+    };
     other.wait_reported("files take-over").await;
     other.holdfast(&["files", "take-over", "--yes"], 0).await;
     drop(other);

@@ -1,7 +1,7 @@
 //! A prefix belongs to one cluster, and the store knows the newest files without any.
 
 use super::key::Key;
-use super::site::{Site, export};
+use super::site::{FilesCluster, export};
 use super::store::Store;
 use crate::backup::restore;
 use holdfast_api::files::{FilesState, FilesStores};
@@ -16,7 +16,7 @@ const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 const EXPIRY: Duration = Duration::from_secs(6);
 
 /// Takes the store over once so many drones are connected.
-async fn take_over(site: &Site, drones: u64) {
+async fn take_over(site: &FilesCluster, drones: u64) {
     wait_until("the drones are connected", LONG, async || {
         let FilesStores { stores } = site.get("files/stores").await.success()?;
         if stores.iter().any(|store| store.drones >= drones) { Ok(()) } else { Err(format!("{stores:?}")) }
@@ -28,7 +28,7 @@ async fn take_over(site: &Site, drones: u64) {
 #[tokio::test]
 async fn controllers_from_an_old_backup_serve_the_newest_files_after_a_take_over() {
     let store = Store::start().await;
-    let mut site = Site::start(store.plan().lease(LEASE)).await;
+    let mut site = FilesCluster::start(store.plan().lease(LEASE)).await;
     let [mut old, mut new, mut unsaved, mut wanted] =
         ["old", "new", "unsaved", "wanted"].map(|name| Key::plain(&site.cluster, name));
     for key in [&mut old, &mut unsaved] {
@@ -79,7 +79,7 @@ async fn controllers_from_an_old_backup_serve_the_newest_files_after_a_take_over
 #[tokio::test]
 async fn after_a_take_over_the_keys_of_a_late_drone_wait_or_are_told_of_a_possible_loss() {
     let store = Store::start().await;
-    let mut site = Site::start(store.plan().lease(LEASE)).await;
+    let mut site = FilesCluster::start(store.plan().lease(LEASE)).await;
     let [mut waits, mut resumes] = ["waits", "resumes"].map(|name| Key::plain(&site.cluster, name));
     waits.config["files"]["on_loss"] = json!("wait");
     for key in [&mut waits, &mut resumes] {
@@ -119,7 +119,7 @@ async fn after_a_power_cut_and_a_take_over_each_key_waits_only_if_its_own_files_
         return;
     }
     let store = Store::start().await;
-    let mut site = Site::start(store.plan().drone_machines(FileSystem::Ext4).lease(LEASE)).await;
+    let mut site = FilesCluster::start(store.plan().drone_machines(FileSystem::Ext4).lease(LEASE)).await;
     let backup = site.cluster.dir().join("backup");
     site.holdfast(&["snapshot", "save", backup.to_str().unwrap()], 0).await;
     let [mut changed, mut equal, mut damaged] = ["changed", "equal", "damaged"].map(|name| {
@@ -163,7 +163,7 @@ async fn a_second_cluster_on_the_prefix_changes_no_object_and_an_export_needs_no
     first.visit(1, &mut key).await;
     let before = store.contents().await;
 
-    let second = Site { cluster: store.plan().drones(1).start().await };
+    let second = FilesCluster { cluster: store.plan().drones(1).start().await };
     second.wait_reported("files take-over").await;
     for name in ["k", "other"] {
         let message = second.failed_start(&Key::plain(&second.cluster, name)).await;

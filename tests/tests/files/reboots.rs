@@ -6,7 +6,7 @@
 use super::database::Engine;
 use super::key::Key;
 use super::service::{Service, Setup, plan};
-use super::site::Site;
+use super::site::FilesCluster;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
@@ -143,11 +143,11 @@ async fn after_a_reboot_a_busy_backends_copy_is_set_aside_and_no_acknowledged_wr
 }
 
 /// When the key's copy on `dr-0` was made. A download makes a new one.
-fn copy_made_at(site: &Site, key: &Key) -> SystemTime {
+fn copy_made_at(site: &FilesCluster, key: &Key) -> SystemTime {
     site.copies(0, "copies", key)[0].metadata().unwrap().created().unwrap()
 }
 
-async fn wait_synced(site: &Site, key: &Key) {
+async fn wait_synced(site: &FilesCluster, key: &Key) {
     wait_until("the copy is closed and synced", LONG, async || {
         let note = fs::read(site.copies(0, "copies", key)[0].with_file_name("note")).unwrap();
         let note: Note = serde_json::from_slice(&note).map_err(|error| error.to_string())?;
@@ -157,9 +157,9 @@ async fn wait_synced(site: &Site, key: &Key) {
 }
 
 /// Two drones, and a key whose files tear and are saved only when a backend has ended.
-async fn two_machines(file_system: FileSystem) -> (Store, Site, Key) {
+async fn two_machines(file_system: FileSystem) -> (Store, FilesCluster, Key) {
     let store = Store::start().await;
-    let site = Site::start(store.plan().drone_machines(file_system)).await;
+    let site = FilesCluster::start(store.plan().drone_machines(file_system)).await;
     let key = Engine::Generations.key(&site.cluster);
     (store, site, key)
 }
@@ -187,7 +187,7 @@ async fn a_power_cut_after_the_final_save_loses_nothing_and_a_synced_copy_needs_
 
 /// Starts the key on `dr-0`, writes a row that is not saved, and cuts the power. The next backend must have
 /// the last save.
-async fn cut_after_a_start(site: &mut Site, key: &mut Key, cut: PowerCut) {
+async fn cut_after_a_start(site: &mut FilesCluster, key: &mut Key, cut: PowerCut) {
     let backend = site.wake_at(0, key).await;
     key.rows.pop();
     site.reboot(0, cut).await;

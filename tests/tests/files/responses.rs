@@ -3,7 +3,7 @@
 use super::database::Engine;
 use super::key::Key;
 use super::service::{Service, Setup, plan};
-use super::site::{Site, export};
+use super::site::{FilesCluster, export};
 use holdfast_api::http::ConnectResponse;
 use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::{ClusterBuilder, LONG, wait_slowly, wait_until};
@@ -124,7 +124,7 @@ async fn no_write_fails_in_a_deploy() {
 #[tokio::test]
 async fn an_event_in_a_stream_reaches_the_client_only_when_its_write_is_saved() {
     let s3 = S3::start().await;
-    let mut site = Site::start(plan().files_store(&s3.url(), &s3.variables())).await;
+    let mut site = FilesCluster::start(plan().files_store(&s3.url(), &s3.variables())).await;
     let (_proxy, address) = site.cluster.start_proxy();
     let server = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/events_server.py");
     let mut key = Key::new("events", json!({"command": ["python3", "-I", "-S", server]}));

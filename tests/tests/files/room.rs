@@ -1,7 +1,7 @@
 //! A key that takes too much of a drone's disk is stopped, and its neighbours are not.
 
 use super::key::Key;
-use super::site::Site;
+use super::site::FilesCluster;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
@@ -13,20 +13,20 @@ const GROW_BYTES: &str = "while :; do head -c 500K /dev/urandom >>data.log; slee
 const GROW_FILES: &str = "n=0; while :; do n=$((n + 1)); seq -f $n-%g.log 10 | xargs touch; sleep 0.05; done";
 
 /// A key whose backend runs these commands once its directory has the file `go`.
-fn growing(site: &Site, name: &str, commands: &str) -> Key {
+fn growing(site: &FilesCluster, name: &str, commands: &str) -> Key {
     let mut key = Key::plain(&site.cluster, name);
     key.script = format!("(until rm go 2>/dev/null; do sleep 0.1; done; {commands}) &");
     key
 }
 
 /// Lets the backend on the first drone grow, and returns the message of its end.
-async fn grow_until_stopped(site: &Site, key: &Key, backend: &str) -> String {
+async fn grow_until_stopped(site: &FilesCluster, key: &Key, backend: &str) -> String {
     fs::write(site.copies(0, "copies", key)[0].join("go"), "").unwrap();
     site.cluster.wait_status(backend, BackendStatus::Terminated).await.message.unwrap_or_default()
 }
 
 /// Gives the first drone a tmpfs with these options.
-async fn shrink(site: &mut Site, options: &str) -> Disk {
+async fn shrink(site: &mut FilesCluster, options: &str) -> Disk {
     site.cluster.drones[0].terminate().await;
     let disk = Disk::mount_with(&site.data_dir(0), options).unwrap();
     site.restart(0).await;

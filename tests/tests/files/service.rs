@@ -2,7 +2,7 @@
 
 use super::database::Engine;
 use super::key::{Key, SHORT_TTL_MS};
-use super::site::{Site, holdfast, untar};
+use super::site::{FilesCluster, holdfast, untar};
 use super::visitor::{Visitor, assert_none_lost};
 use crate::support::destroy_drone;
 use holdfast_api::files::Save;
@@ -24,7 +24,7 @@ pub fn plan() -> ClusterBuilder {
 
 /// A service that can still be changed, since neither its key nor its proxy runs.
 pub struct Setup {
-    pub site: Site,
+    pub site: FilesCluster,
     /// Its `files` have the defaults.
     pub key: Key,
     pub proxy: Process,
@@ -36,7 +36,7 @@ pub struct Setup {
 impl Setup {
     pub async fn new(plan: ClusterBuilder, engine: Engine) -> Self {
         let s3 = S3::start().await;
-        let mut site = Site::start(plan.files_store(&s3.url(), &s3.variables())).await;
+        let mut site = FilesCluster::start(plan.files_store(&s3.url(), &s3.variables())).await;
         let (proxy, address) = site.cluster.prepare_proxy();
         let key = engine.key(&site.cluster);
         Self { site, key, proxy, address, engine, s3 }.files(json!(true))
@@ -84,7 +84,7 @@ impl Setup {
 
 pub struct Service {
     proxy: Process,
-    pub site: Site,
+    pub site: FilesCluster,
     pub key: Key,
     pub visitor: Visitor,
     pub engine: Engine,

@@ -45,11 +45,11 @@ pub async fn untar(archive: impl AsRef<Path>) -> TempDir {
     dir
 }
 
-pub struct Site {
+pub struct FilesCluster {
     pub cluster: Cluster,
 }
 
-impl Site {
+impl FilesCluster {
     /// Waits until the cluster owns its store.
     pub async fn start(plan: ClusterBuilder) -> Self {
         let site = Self { cluster: plan.start().await };

@@ -1,7 +1,7 @@
 //! A drone is killed, or loses its power, at each step of a download and of a save.
 
 use super::key::{Key, LARGE_BYTES};
-use super::site::Site;
+use super::site::FilesCluster;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
@@ -33,18 +33,18 @@ struct CrashPoint {
 }
 
 /// A cluster whose drones can have this outage, unless the test is skipped.
-async fn site_for(outage: Outage) -> Option<(Store, Site)> {
+async fn site_for(outage: Outage) -> Option<(Store, FilesCluster)> {
     let Outage::PowerOff(file_system) = outage else { return Some(Store::with_site().await) };
     if lacks_machines() {
         return None;
     }
     let store = Store::start().await;
-    let site = Site::start(store.plan().drone_machines(file_system)).await;
+    let site = FilesCluster::start(store.plan().drone_machines(file_system)).await;
     Some((store, site))
 }
 
 /// Strikes `dr-0`, and starts it again.
-async fn strike(store: &Store, site: &mut Site, outage: Outage, step: CrashPoint) {
+async fn strike(store: &Store, site: &mut FilesCluster, outage: Outage, step: CrashPoint) {
     if step.is_in_log {
         site.cluster.controllers[0].signal(Signal::SIGSTOP);
         store.gate.release();

@@ -1,6 +1,6 @@
 //! The S3 server of a test, and a gate that can stop one drone at any step of its conversation with it.
 
-use super::site::Site;
+use super::site::FilesCluster;
 use holdfast_test_s3::S3;
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, wait_until};
 use std::collections::BTreeMap;
@@ -110,9 +110,9 @@ impl Store {
     }
 
     /// A new store, and a cluster that owns it.
-    pub async fn with_site() -> (Self, Site) {
+    pub async fn with_site() -> (Self, FilesCluster) {
         let store = Self::start().await;
-        let site = Site::start(store.plan()).await;
+        let site = FilesCluster::start(store.plan()).await;
         (store, site)
     }
 

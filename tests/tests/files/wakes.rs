@@ -2,7 +2,7 @@
 
 use super::image::{IMAGE_UID, Image};
 use super::key::{Key, Request};
-use super::site::Site;
+use super::site::FilesCluster;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
@@ -43,7 +43,7 @@ fn a_hundred() -> Vec<Between> {
 }
 
 /// Wakes the key once, and again after each event.
-async fn wake_between(site: &mut Site, key: &mut Key, events: &[Between]) {
+async fn wake_between(site: &mut FilesCluster, key: &mut Key, events: &[Between]) {
     site.templates("put", TEMPLATE, key, 0).await;
     key.template = Some(TEMPLATE);
     let mut at = 0;
@@ -102,20 +102,21 @@ async fn wake_between(site: &mut Site, key: &mut Key, events: &[Between]) {
 
 async fn sqlite(events: &[Between]) {
     let store = Store::start().await;
-    let mut site = Site::start(store.plan().drones(3)).await;
+    let mut site = FilesCluster::start(store.plan().drones(3)).await;
     wake_between(&mut site, &mut Key::sqlite(), events).await;
 }
 
 async fn postgres(events: &[Between]) {
     let store = Store::start().await;
-    let mut site = Site::start(store.plan().public_dir()).await;
+    let mut site = FilesCluster::start(store.plan().public_dir()).await;
     wake_between(&mut site, &mut Key::postgres(), events).await;
 }
 
 async fn container(events: &[Between]) {
     let Some(image) = Image::import() else { return };
     let store = Store::start().await;
-    let (mut site, mut key) = (Site::start(image.on(store.plan())).await, Key::container(&image.tag()));
+    let (mut site, mut key) =
+        (FilesCluster::start(image.on(store.plan())).await, Key::container(&image.tag()));
     wake_between(&mut site, &mut key, events).await;
     let (backend, found) = site.read(&key).await;
     assert_eq!(found.env["HOLDFAST_FILES_DIR"], "/data");

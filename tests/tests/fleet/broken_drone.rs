@@ -1,6 +1,6 @@
 //! One of three drones is alive but broken, while sleeping keys wake through their URLs.
 
-use super::site::Site;
+use super::site::FleetCluster;
 use crate::support::mount_or_skip;
 use futures::future::join_all;
 use holdfast_tests::harness::{Cluster, KeyUrl, Responder, binary, lacks_root, skip, target_tmp};
@@ -86,7 +86,7 @@ async fn wake(fault: Fault, keys: u32, interval: Option<Duration>) -> Option<Fig
     let programs = tempfile::Builder::new().prefix("fleet-").tempdir_in(target_tmp()).unwrap();
     let path = install(&programs.path().join("good"), None);
     let cluster = Cluster::builder().controllers(1).drones(3).drone_env("PATH", &path).start().await;
-    let mut site = Site::new(cluster).await;
+    let mut site = FleetCluster::new(cluster).await;
     // The idle limit bounds the number of processes, and still leaves the broken drone with the fewest backends.
     let mut template =
         json!({"executable": site.cluster.backend().spawn_config("").executable, "max_idle_seconds": 30});

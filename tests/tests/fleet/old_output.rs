@@ -1,13 +1,13 @@
 //! `holdfast keys logs` after the controllers have forgotten the key's backends.
 
-use super::site::Site;
+use super::site::FleetCluster;
 use holdfast_api::BackendStatus;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly, wait_until};
 use reqwest::Method;
 use serde_json::json;
 
 /// Runs a backend of the key `job` that prints a word. Returns its id and its drone.
-async fn print(site: &Site, namespace: &str, word: &str) -> (String, String) {
+async fn print(site: &FleetCluster, namespace: &str, word: &str) -> (String, String) {
     let spawn_config = json!({"executable": {"command": ["echo", word]}, "ready": "none"});
     let connect = json!({"key": {"name": "job", "namespace": namespace}, "spawn_config": spawn_config});
     let connected = site.send(Method::POST, "/ctrl/connect", Some(connect)).await.json();
@@ -24,7 +24,7 @@ async fn print(site: &Site, namespace: &str, word: &str) -> (String, String) {
 #[tokio::test]
 async fn a_keys_output_outlasts_its_backends_on_all_drones_and_not_its_deletion() {
     let cluster = Cluster::builder().controllers(3).drones(2).controller_flag("--terminated-keep", "1s");
-    let site = Site::new(cluster.start().await).await;
+    let site = FleetCluster::new(cluster.start().await).await;
     let client = site.cluster.client();
     let wait_logs = async |flags: &str, expected: &str| {
         site.wait_printed(&format!("keys logs job {flags}"), |printed| printed == expected).await;

@@ -1,13 +1,13 @@
 //! Probes of an application that checks its host name, and what `holdfast keys show` says of them.
 
-use super::site::{Site, TEMPLATE};
+use super::site::{FleetCluster, TEMPLATE};
 use holdfast_api::BackendStatus;
 use holdfast_tests::harness::Cluster;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::fs;
 
-async fn begin_start(site: &Site, template: Value) -> String {
+async fn begin_start(site: &FleetCluster, template: Value) -> String {
     site.put(template).await;
     let connect = json!({"key": {"name": "shop"}, "template": TEMPLATE});
     site.send(Method::POST, "/ctrl/connect", Some(connect)).await.json()["backend_id"]
@@ -18,7 +18,7 @@ async fn begin_start(site: &Site, template: Value) -> String {
 
 #[tokio::test]
 async fn probes_get_what_a_visitor_gets_and_the_last_one_is_shown() {
-    let site = Site::new(Cluster::builder().controllers(1).start().await).await;
+    let site = FleetCluster::new(Cluster::builder().controllers(1).start().await).await;
     let status_file = site.cluster.dir().join("status");
     let app = json!({"command": ["python3", "-c", include_str!("picky_app.py")],
         "env": {"ALLOWED_HOST": "shop.example", "STATUS_FILE": status_file}});

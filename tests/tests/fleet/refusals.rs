@@ -1,13 +1,13 @@
 //! Requests that cannot be served are told why, and do no harm.
 
-use super::site::{Site, TEMPLATE};
+use super::site::{FleetCluster, TEMPLATE};
 use holdfast_tests::harness::{Cluster, KeyUrl, LONG, Responder, wait_until};
 use reqwest::Method;
 use serde_json::json;
 
 /// A site whose only drone has room for one backend.
-async fn with_one_slot() -> Site {
-    let mut site = Site::new(Cluster::builder().controllers(1).start().await).await;
+async fn with_one_slot() -> FleetCluster {
+    let mut site = FleetCluster::new(Cluster::builder().controllers(1).start().await).await;
     site.replace_drone(0, "dr-small", |drone| drone.set_flag("--max-backends", "1")).await;
     let requests = site.cluster.dir().join("requests");
     let backend = site.cluster.backend().env("REQUESTS", requests.to_str().unwrap());
@@ -15,13 +15,13 @@ async fn with_one_slot() -> Site {
     site
 }
 
-async fn assert_refused(site: &Site, url: &KeyUrl, text: &str) {
+async fn assert_refused(site: &FleetCluster, url: &KeyUrl, text: &str) {
     let answer = site.request(url, Method::GET, "/").await.unwrap();
     assert!(answer.status == 503 && answer.text.contains(text), "{answer:?}");
 }
 
 /// Repeats a request until a backend responds.
-async fn responder(site: &Site, url: &KeyUrl) -> Responder {
+async fn responder(site: &FleetCluster, url: &KeyUrl) -> Responder {
     wait_until("a backend responds", LONG, async || Responder::of(site.request(url, Method::GET, "/").await))
         .await
 }
@@ -63,7 +63,7 @@ async fn a_kept_key_keeps_its_slot_against_a_visitor_while_it_backs_off() {
 
 #[tokio::test]
 async fn one_request_runs_a_job_only_a_few_times() {
-    let site = Site::new(Cluster::builder().controllers(1).start().await).await;
+    let site = FleetCluster::new(Cluster::builder().controllers(1).start().await).await;
     // The first usually ends before the proxy gets its route, and the second afterwards.
     for (key, script) in [("quick", "exit 0"), ("slow", "sleep 0.2")] {
         site.put(json!({"executable": {"command": ["sh", "-c", script]}, "ready": "none"})).await;

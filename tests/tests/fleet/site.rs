@@ -11,12 +11,12 @@ use std::net::SocketAddr;
 
 pub const TEMPLATE: &str = "app";
 
-pub struct Site {
+pub struct FleetCluster {
     proxy: (Process, SocketAddr),
     pub cluster: Cluster,
 }
 
-impl Site {
+impl FleetCluster {
     pub async fn new(mut cluster: Cluster) -> Self {
         let proxy = cluster.start_proxy();
         wait_proxy(&cluster, proxy.1).await;

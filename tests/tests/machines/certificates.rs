@@ -1,6 +1,6 @@
 //! `holdfast machines renew`, and certificates that the operator provides.
 
-use super::site::{CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
+use super::site::{CLUSTER, DOMAIN, Machine, MachineNetwork, PROXY_PORT, run};
 use super::{backend_template, curl};
 use holdfast_client::ClientTls;
 use holdfast_tests::harness::{LONG, SHORT, binary, command, wait_slowly, wait_until};
@@ -51,7 +51,7 @@ fn backdate(machine: &Machine, name: &str) {
 
 #[tokio::test]
 async fn certificates_are_renewed_and_served_without_a_restart() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (mut one, mut edge) = (site.machine("one", 1), site.machine("edge", 2));
     let token = one.init("--roles controller,proxy --certificate-lifetime 30s");
     one.start();
@@ -81,7 +81,7 @@ async fn certificates_are_renewed_and_served_without_a_restart() {
 
 #[tokio::test]
 async fn a_proxy_certificate_of_another_ca_is_served_and_left_alone() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     one.init("--roles controller,proxy");
     one.start_only(&["controller", "proxy"]);
@@ -108,7 +108,7 @@ async fn a_proxy_certificate_of_another_ca_is_served_and_left_alone() {
 
 #[tokio::test]
 async fn a_machine_whose_certificates_have_all_expired_replaces_them_without_a_cluster() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     one.init("--roles controller,proxy");
 
@@ -141,7 +141,7 @@ async fn a_machine_whose_certificates_have_all_expired_replaces_them_without_a_c
 }
 
 /// Returns the files of a new certificate and of its key. Without an issuer it is that of a CA.
-fn public_certificate(site: &Site, name: &str, issuer: Option<&[String; 2]>) -> [String; 2] {
+fn public_certificate(site: &MachineNetwork, name: &str, issuer: Option<&[String; 2]>) -> [String; 2] {
     let files = ["crt", "key"].map(|suffix| format!("{}/{name}.{suffix}", site.dir.path().display()));
     let mut openssl = command(Path::new("openssl"), None);
     openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes".split(' '));
@@ -156,7 +156,7 @@ fn public_certificate(site: &Site, name: &str, issuer: Option<&[String; 2]>) -> 
 #[tokio::test]
 async fn the_status_names_what_browsers_would_refuse_until_certificates_are_installed() {
     const CUSTOMER: &str = "shop.customer.test";
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let mut new = site.machine("new", 2);
     let token = one.init("");

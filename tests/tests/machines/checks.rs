@@ -1,6 +1,6 @@
 //! An `init` or a `join` that is refused changes neither the machine nor the cluster.
 
-use super::site::{API_PORT, DOMAIN, Machine, PROXY_PORT, Site, run};
+use super::site::{API_PORT, DOMAIN, Machine, MachineNetwork, PROXY_PORT, run};
 use holdfast_tests::harness::SHORT;
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ pub fn assert_refused(machine: &Machine, words: &str, reason: &str) -> String {
 }
 
 /// A running cluster of one, and its join token.
-async fn first_machine(site: &Site) -> (Machine, String) {
+async fn first_machine(site: &MachineNetwork) -> (Machine, String) {
     let mut one = site.machine("one", 1);
     let token = one.init("--roles controller");
     one.start_only(&["controller"]);
@@ -26,7 +26,7 @@ async fn first_machine(site: &Site) -> (Machine, String) {
 
 #[tokio::test]
 async fn a_port_in_use_and_an_existing_installation_change_nothing() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (one, token) = first_machine(&site).await;
     let commands = [format!("init --domain {DOMAIN}"), format!("join {token}")];
     let mut two = site.machine("two", 2);
@@ -57,7 +57,7 @@ async fn a_port_in_use_and_an_existing_installation_change_nothing() {
 
 #[tokio::test]
 async fn a_damaged_or_revoked_token_changes_nothing_and_is_not_shown() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (one, token) = first_machine(&site).await;
     let (head, secret) = token.rsplit_once('.').unwrap();
     let two = site.machine("two", 2);
@@ -92,7 +92,7 @@ fn relay(listener: &TcpListener, server: SocketAddr) -> Vec<u8> {
 
 #[tokio::test]
 async fn a_token_is_not_sent_to_another_cluster_at_its_address() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let (other, _) = first_machine(&site).await;
     let mut gone = site.machine("gone", 2);
     let token = gone.init("--roles controller");

@@ -1,6 +1,6 @@
 //! A cluster that `init` has made can be changed while it serves, and says what is wrong with its machines.
 
-use super::site::{API_PORT, CLUSTER, DOMAIN, Machine, PROXY_PORT, Site, run};
+use super::site::{API_PORT, CLUSTER, DOMAIN, Machine, MachineNetwork, PROXY_PORT, run};
 use super::{backend_template, curl, fetch, three_machines, wait_until_healthy};
 use crate::support::wait_verdict;
 use holdfast_api::http::{ConnectRequest, ConnectResponse};
@@ -85,7 +85,7 @@ impl Writer {
 
 #[tokio::test]
 async fn the_domain_and_the_cas_are_replaced_under_a_backend_that_keeps_taking_writes() {
-    let mut site = Site::new();
+    let mut site = MachineNetwork::new();
     site.variables = &[("HOLDFAST_TEST_RELOAD_MS", "250")];
     let ([one, two, three], first_token) = three_machines(&site).await;
     let mut edge = site.machine("edge", 4);
@@ -202,7 +202,7 @@ async fn assert_doctor_is_served(machines: &[&Machine]) {
 
 #[tokio::test]
 async fn the_verdict_names_a_machine_that_cannot_serve_and_no_machine_is_removed_without_a_majority() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let mut two = site.machine("two", 2);
     let token = one.init("");
@@ -279,7 +279,7 @@ async fn a_join_tries_the_store_at_its_own_endpoint_and_only_working_credentials
     let s3 = S3::start().await;
     let variables = s3.variables();
     let value_of = |name: &str| variables.iter().find(|(known, _)| known == name).unwrap().1.clone();
-    let mut site = Site::new();
+    let mut site = MachineNetwork::new();
     site.variables = &[("HOLDFAST_TEST_RELOAD_MS", "250")];
     let mut one = site.machine("one", 1);
     let init = format!("init --domain {DOMAIN} --roles controller --files-store {}", s3.url());

@@ -1,7 +1,7 @@
 //! Which store `init` and `join` give to the programs, and who learns where its backups go.
 
 use super::checks::assert_refused;
-use super::site::{API_PORT, DOMAIN, Machine, Site, run};
+use super::site::{API_PORT, DOMAIN, Machine, MachineNetwork, run};
 use holdfast_api::ControllerUrl;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::JoinRequest;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 /// The URL of a new, empty directory.
-fn directory_store(site: &Site, name: &str) -> String {
+fn directory_store(site: &MachineNetwork, name: &str) -> String {
     let dir = site.dir.path().join(name);
     fs::create_dir(&dir).unwrap();
     format!("file://{}", dir.display())
@@ -34,7 +34,7 @@ fn edit_shared_settings(machine: &Machine, edit: impl FnOnce(&mut Value)) {
 
 #[tokio::test]
 async fn by_default_each_controller_has_a_copy_which_leave_sets_aside() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let mut two = site.machine("two", 2);
     let token = one.init("");
@@ -61,7 +61,7 @@ async fn by_default_each_controller_has_a_copy_which_leave_sets_aside() {
 
 #[tokio::test]
 async fn with_a_named_store_or_none_no_controller_gets_a_directory() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let store = directory_store(&site, "store");
     let mut one = site.machine("one", 1);
     let token = one.init(&format!("--files-store {store}"));
@@ -84,7 +84,7 @@ async fn with_a_named_store_or_none_no_controller_gets_a_directory() {
 
 #[tokio::test]
 async fn the_hourly_command_puts_the_controllers_backup_into_the_files_backup() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let backup = directory_store(&site, "backup");
     let mut one = site.machine("one", 1);
     one.init(&format!("--files-backup {backup}"));
@@ -103,7 +103,7 @@ async fn the_hourly_command_puts_the_controllers_backup_into_the_files_backup() 
 
 #[tokio::test]
 async fn the_hourly_command_shortens_no_retention_and_a_backup_that_begins_afresh_keeps_a_week() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let backup = directory_store(&site, "backup");
     let mut one = site.machine("one", 1);
     one.init(&format!("--files-backup {backup}"));
@@ -130,7 +130,7 @@ async fn wait_status(machine: &Machine, words: &str, text: &str) {
 
 #[tokio::test]
 async fn the_status_has_a_backup_that_never_ran_and_one_that_failed_before_a_restart() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let backup = directory_store(&site, "backup");
     let mut one = site.machine("one", 1);
     one.init(&format!("--roles controller --files-backup {backup}"));
@@ -150,7 +150,7 @@ async fn the_status_has_a_backup_that_never_ran_and_one_that_failed_before_a_res
 
 #[tokio::test]
 async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_ones() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let s3 = S3::start().await;
     let mut one = site.machine("one", 1);
     let token = one.init("");
@@ -215,7 +215,7 @@ async fn a_move_switches_a_running_key_and_all_machines_also_absent_and_later_on
 #[tokio::test]
 async fn only_controllers_get_the_credentials_of_the_backup() {
     const SECRET: &str = "secret-of-the-backup";
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let token = one.init("--roles controller");
     // No backup runs in this test.
@@ -245,7 +245,7 @@ async fn only_controllers_get_the_credentials_of_the_backup() {
 
 #[test]
 fn a_backup_that_cannot_work_is_refused() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let one = site.machine("one", 1);
     let store = directory_store(&site, "store");
     for (flags, reason) in [

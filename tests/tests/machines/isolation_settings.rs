@@ -1,6 +1,6 @@
 //! The choice to isolate backends reaches every machine's settings. No drone runs with it here.
 
-use super::site::{DOMAIN, Machine, Site, run};
+use super::site::{DOMAIN, Machine, MachineNetwork, run};
 use holdfast_tests::harness::{LONG, command, wait_slowly};
 use nix::unistd::Uid;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn assert_cannot_isolate(machine: &Machine, words: &str) {
 
 #[tokio::test]
 async fn isolation_reaches_a_machine_after_its_upgrade_and_keeps_out_one_that_cannot_isolate() {
-    let mut site = Site::new();
+    let mut site = MachineNetwork::new();
     site.variables = &[("HOLDFAST_TEST_RELOAD_MS", "250")];
     let mut one = site.machine("one", 1);
     let token = one.init("--roles controller");

@@ -2,7 +2,7 @@
 
 use super::checks::assert_refused;
 use super::day_two::connect;
-use super::site::{Machine, PROXY_PORT, Site, run};
+use super::site::{Machine, MachineNetwork, PROXY_PORT, run};
 use super::{backend_template, curl, fetch};
 use crate::support::lock_request;
 use futures::StreamExt;
@@ -55,7 +55,7 @@ struct Workload {
 }
 
 impl Workload {
-    async fn start(site: &Site, one: &mut Machine) -> Self {
+    async fn start(site: &MachineNetwork, one: &mut Machine) -> Self {
         let admin = one.client();
         let mut template = backend_template(site);
         template["files"] = json!(true);
@@ -133,7 +133,7 @@ impl Workload {
 }
 
 /// Adds a machine that has only a controller, and waits until the cluster has so many voters.
-async fn add_controller(site: &Site, admin: &Machine, host: u8, voters: usize) -> Machine {
+async fn add_controller(site: &MachineNetwork, admin: &Machine, host: u8, voters: usize) -> Machine {
     let mut machine = site.machine(&format!("m{host}"), host);
     machine.join(&admin.cli("join-tokens create --roles controller"), "");
     machine.start_only(&["controller"]);
@@ -162,7 +162,7 @@ fn back_up(machine: &Machine) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn no_key_or_event_is_lost_while_each_controller_is_stopped_and_then_all_are_replaced() {
     let settings = ["controllers", "cli.toml", "drone.env", "proxy.env", "backup.env"];
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     one.init(&format!("--lease {LEASE}"));
     one.start();
@@ -217,7 +217,7 @@ async fn no_key_or_event_is_lost_while_each_controller_is_stopped_and_then_all_a
 
 #[tokio::test]
 async fn a_controller_leaves_only_when_the_other_machines_know_its_successor() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let token = one.init("--roles controller");
     one.start_only(&["controller"]);
@@ -245,7 +245,7 @@ async fn a_controller_leaves_only_when_the_other_machines_know_its_successor() {
 
 #[tokio::test]
 async fn the_key_store_alone_shows_nothing_of_the_platform_before_a_drone_joins_or_after_it_has_left() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     for words in ["init", "init --roles controller,proxy", "init --roles controller,drone"] {
         assert_refused(&one, words, "--domain is required");

@@ -1,6 +1,6 @@
 //! `holdfast restore`. The keys get their files by imports, so that no test waits out the quarantine.
 
-use super::site::{DOMAIN, Machine, Site, run};
+use super::site::{DOMAIN, Machine, MachineNetwork, run};
 use holdfast_test_s3::S3;
 use holdfast_tests::harness::{LONG, files_below, wait_slowly};
 use nix::sys::signal::Signal;
@@ -51,7 +51,7 @@ async fn back_up(machine: &Machine) {
 
 #[tokio::test]
 async fn a_restore_waits_for_survivors_takes_the_newest_saves_and_lists_a_loss_before_it_is_accepted() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let [mut one, mut two, mut three] =
         [site.machine("one", 1), site.machine("two", 2), site.machine("three", 3)];
     let backup = site.dir.path().join("backup");
@@ -124,7 +124,7 @@ async fn a_restore_waits_for_survivors_takes_the_newest_saves_and_lists_a_loss_b
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_is_a_bucket() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let s3 = S3::start().await;
     let variables = s3.variables();
     let mut one = site.machine("one", 1);
@@ -161,7 +161,7 @@ async fn with_no_machine_left_the_saved_settings_restore_a_cluster_whose_store_i
 
 #[tokio::test]
 async fn a_rehearsal_changes_nothing_and_tells_a_usable_backup_from_a_damaged_one() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let spare = site.machine("spare", 2);
     let backup = site.dir.path().join("backup");
@@ -216,7 +216,7 @@ async fn a_rehearsal_changes_nothing_and_tells_a_usable_backup_from_a_damaged_on
 
 #[tokio::test]
 async fn a_cluster_without_drones_is_restored_from_its_first_backup_and_knows_of_that_backup() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let backup = site.dir.path().join("backup");
     fs::create_dir(&backup).unwrap();
@@ -235,7 +235,7 @@ async fn a_cluster_without_drones_is_restored_from_its_first_backup_and_knows_of
 
 #[tokio::test]
 async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed_the_backup() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let mut one = site.machine("one", 1);
     let backup = site.dir.path().join("backup");
     fs::create_dir(&backup).unwrap();
@@ -284,7 +284,7 @@ async fn a_restore_takes_the_survivors_branch_and_lists_the_one_that_has_claimed
 
 #[tokio::test]
 async fn a_machine_with_changes_that_the_restored_state_lacks_joins_only_with_consent() {
-    let site = Site::new();
+    let site = MachineNetwork::new();
     let [mut one, mut two] = [site.machine("one", 1), site.machine("two", 2)];
     let token = one.init("--roles controller");
     one.start();

@@ -20,7 +20,7 @@ pub const CLUSTER: &str = "connect.example.test";
 pub const API_PORT: u16 = 7101;
 pub const PROXY_PORT: u16 = 8443;
 
-pub struct Site {
+pub struct MachineNetwork {
     pub dir: tempfile::TempDir,
     /// The middle bytes of its addresses: a port of the block, which no other test has.
     network: [u8; 2],
@@ -29,7 +29,7 @@ pub struct Site {
     _ports: PortBlock,
 }
 
-impl Site {
+impl MachineNetwork {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("machines-").tempdir().unwrap();
         // Root's backends run as another user.

@@ -9,7 +9,7 @@ use holdfast_tests::harness::{
 use serde_json::{Value, json};
 
 /// The kept keys `k000` and `k001`, and the key `visitor`, run the version `old`.
-struct Site {
+struct DeployedKeys {
     admin: Admin,
     cluster: Cluster,
     urls: Vec<KeyUrl>,
@@ -17,7 +17,7 @@ struct Site {
     variables: Vec<(String, String)>,
 }
 
-impl Site {
+impl DeployedKeys {
     async fn start() -> Self {
         let mut cluster = Cluster::builder().controllers(1).drones(2).start().await;
         let admin = Admin::with_two_proxies(&mut cluster).await;
@@ -67,7 +67,7 @@ impl Site {
 
 #[tokio::test]
 async fn a_bad_version_reaches_one_key_and_its_output_is_shown() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     let before = site.tokens("old").await;
     let bad = site.version("bad").env("OUTPUT", "no such table").start_delay_ms(600_000).exit_after_ms(0);
     let said = site.deploy(&bad, 1).await;
@@ -84,7 +84,7 @@ async fn a_bad_version_reaches_one_key_and_its_output_is_shown() {
 
 #[tokio::test]
 async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     site.tokens("old").await;
     site.deploy(&site.version("new"), 0).await;
     let deployed = site.tokens("new").await;
@@ -107,7 +107,7 @@ async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
 
 #[tokio::test]
 async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_became_ready() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     let file = site.cluster.dir().join("template.json");
     let deploy = async |executable: serde_json::Value, flags: &[&str], exit_code| {
         std::fs::write(&file, json!({"executable": executable}).to_string()).unwrap();
@@ -158,7 +158,7 @@ async fn a_first_version_is_tried_and_its_fix_replaces_the_backend_that_never_be
 
 #[tokio::test]
 async fn rollbacks_ask_about_a_version_that_has_never_worked_and_do_not_return_to_it() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     site.tokens("old").await;
     let old = site.cluster.client().template(TEMPLATE).await.unwrap().version;
     for version in ["never started", "new"] {
@@ -178,7 +178,7 @@ async fn rollbacks_ask_about_a_version_that_has_never_worked_and_do_not_return_t
 
 #[tokio::test]
 async fn backends_outside_the_new_namespaces_are_left_running() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     site.tokens("old").await;
     let before = site.cluster.key("k000").await.unwrap().token;
     let file = site.cluster.dir().join("template.json");
@@ -196,7 +196,7 @@ async fn backends_outside_the_new_namespaces_are_left_running() {
 
 #[tokio::test]
 async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rolled_back() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     site.tokens("old").await;
     let script = r#"[ "$SESSION_BACKEND_KEY" = k000 ] && exec "$@"; "$@" & sleep 3; exit 1"#;
     let said = site.store("deploy", site.scripted("new", script), 1).await;
@@ -205,7 +205,7 @@ async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rol
 
 #[tokio::test]
 async fn a_deploy_stops_at_the_first_healthy_key_that_fails() {
-    let site = Site::start().await;
+    let site = DeployedKeys::start().await;
     site.admin.keep(5).await;
     let last = site.cluster.key("k004").await.unwrap().token;
     let new = site.scripted("new", r#"[ "$SESSION_BACKEND_KEY" != k003 ] && exec "$@""#);
@@ -218,7 +218,7 @@ async fn a_deploy_stops_at_the_first_healthy_key_that_fails() {
 #[tokio::test]
 async fn a_key_that_has_just_failed_is_not_held_against_a_version_however_far_cluster_time_is_behind() {
     let Some(library) = libfaketime() else { return skip("libfaketime is not installed") };
-    let mut site = Site::start().await;
+    let mut site = DeployedKeys::start().await;
     site.variables = vec![
         ("LD_PRELOAD".to_owned(), library.display().to_string()),
         ("FAKETIME".to_owned(), "+3600".to_owned()),

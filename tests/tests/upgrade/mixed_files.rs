@@ -3,7 +3,7 @@
 use super::released;
 use super::rolling::{LEASE, reload_drone, replace};
 use crate::files::key::Key;
-use crate::files::site::{Site, export, rows_in};
+use crate::files::site::{FilesCluster, export, rows_in};
 use crate::files::visitor::{Visitor, assert_none_lost};
 use holdfast_tests::harness::{
     Cluster, ClusterBuilder, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_until,
@@ -21,7 +21,7 @@ const NEW: Version = binary;
 
 struct Service {
     proxy: Process,
-    site: Site,
+    site: FilesCluster,
     key: Key,
     visitor: Visitor,
 }
@@ -61,7 +61,7 @@ impl Service {
         })
         .await;
         let visitor = Visitor::new(HostClient::local(cluster.http.clone()), address, url);
-        Self { proxy, site: Site { cluster }, key, visitor }
+        Self { proxy, site: FilesCluster { cluster }, key, visitor }
     }
 
     /// Waits for more writes, and looks for all that were acknowledged in the backend and in the store.
@@ -153,7 +153,7 @@ async fn no_write_to_the_built_in_store_is_lost_between_the_last_release_and_tod
 }
 
 /// Deploys a template with code, and returns a key whose backend starts only if it sees that code.
-async fn deploy_code(site: &Site) -> Key {
+async fn deploy_code(site: &FilesCluster) -> Key {
     let mut key = Key::plain(&site.cluster, "coded");
     key.template = Some("coded");
     key.script = r#"test -f "$HOLDFAST_CODE_DIR/template.json""#.to_owned();

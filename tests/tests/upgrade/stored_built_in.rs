@@ -4,7 +4,7 @@
 use super::fixture;
 use super::stored::{read_json, restore, start_on, unpack_archive};
 use super::stored_files::export;
-use crate::files::site::{Site, holdfast};
+use crate::files::site::{FilesCluster, holdfast};
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, wait_slowly};
 use serde_json::{Value, json};
 use std::fs;
@@ -29,14 +29,14 @@ pub(super) fn plan() -> ClusterBuilder {
 }
 
 /// Forms a cluster of one controller from nothing but the `files-backup` in one of that commit's archives.
-pub(super) async fn restore_from_files_backup(commit: &str, archive: &str) -> Site {
+pub(super) async fn restore_from_files_backup(commit: &str, archive: &str) -> FilesCluster {
     let mut cluster = plan().controllers(1).start().await;
     let stored = unpack_archive(&fixture(commit, archive), &cluster.dir());
     let backup = format!("file://{}/files-backup", stored.display());
     let state = cluster.dir().join("fetched");
     holdfast(&["snapshot", "fetch", &backup, "-o", state.to_str().unwrap()], &[], 0).await;
     restore(&mut cluster, &state).await;
-    let site = Site { cluster };
+    let site = FilesCluster { cluster };
     site.holdfast(&["files", "take-over", "--from", &backup, "--accept-loss", "--yes"], 0).await;
     site
 }
@@ -101,7 +101,7 @@ async fn the_built_in_store_of_9b460cc2_continues_with_its_host_variable_checkpo
 async fn assert_continues(release: &BuiltInStore) {
     let peer_ports = &read_json(&fixture(release.commit, "built-in.json"))["peer"];
     let cluster = start_on(release.commit, "built-in.tar.xz", peer_ports, plan().drones(1)).await;
-    let mut site = Site { cluster };
+    let mut site = FilesCluster { cluster };
     site.wait_copies(3).await;
     site.cluster.wait_drone(0).await;
     let backup = site.cluster.dir().join("stored/files-backup");

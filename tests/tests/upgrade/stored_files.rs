@@ -3,7 +3,7 @@
 
 use super::stored::unpack;
 use crate::files::key::Key;
-use crate::files::site::{Site, holdfast};
+use crate::files::site::{FilesCluster, holdfast};
 use holdfast_api::files::FilesRequest;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, libfaketime, skip, wait_until};
 use serde_json::json;
@@ -113,7 +113,7 @@ fn assert_is_tree(dir: &Path, expected: TreeSave) {
 /// Starts each key on the cluster's only drone, and lets it save in format 2 on top of what the release has
 /// stored. Saves of both formats are restored.
 pub(super) async fn assert_keys_wake(cluster: Cluster) {
-    let site = Site { cluster };
+    let site = FilesCluster { cluster };
     let client = site.cluster.client();
     let copy = FilesRequest::new("copy", "");
     wait_until("the drone restores a save of the release", LONG, async || client.restore_files(&copy).await)

@@ -8,7 +8,7 @@ use super::stored::{read_json, start_on, unpack_archive};
 use super::stored_built_in::{plan, restore_from_files_backup};
 use super::stored_files::export;
 use crate::cli::{json, said};
-use crate::files::site::{Site, holdfast, untar};
+use crate::files::site::{FilesCluster, holdfast, untar};
 use crate::members::assert_equal_checksums;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_tests::harness::{LONG, wait_slowly};
@@ -87,7 +87,7 @@ async fn assert_backup_is_whole(release: &Shipped, backup: &str, generations: &[
     assert_has_only(export("gone", release.gone_save, backup).await.path(), "note", "gone");
 }
 
-async fn assert_has_records(release: &Shipped, site: &Site) {
+async fn assert_has_records(release: &Shipped, site: &FilesCluster) {
     let history: Value = site.get("templates/shop/versions").await.ok();
     assert_eq!(column(&history["versions"], "version"), json!([release.versions[1], release.versions[0]]));
     let configs = column(&history["versions"], "spawn_config");
@@ -107,7 +107,7 @@ async fn assert_has_records(release: &Shipped, site: &Site) {
     }
 }
 
-async fn assert_round_continues(release: &Shipped, site: &Site, locks: &Value) {
+async fn assert_round_continues(release: &Shipped, site: &FilesCluster, locks: &Value) {
     // They were acquired at different times, and have the deadline of their round.
     let held = json!(site.cluster.keys().await);
     for field in ["name", "token"] {
@@ -124,7 +124,7 @@ async fn assert_round_continues(release: &Shipped, site: &Site, locks: &Value) {
 }
 
 /// Starts a proxy whose own certificate is for another name. Its handshake shows that the key was kept too.
-async fn assert_serves_certificate(site: &mut Site, pem: &str) {
+async fn assert_serves_certificate(site: &mut FilesCluster, pem: &str) {
     let dir = site.cluster.dir().join("certs");
     holdfast(&["certs", "--dir", dir.to_str().unwrap(), "localhost"], &[], 0).await;
     let (mut proxy, address) = site.cluster.prepare_proxy();
@@ -142,7 +142,7 @@ async fn assert_serves_certificate(site: &mut Site, pem: &str) {
 }
 
 /// The key's note and the version of its code, as its backend sees them.
-async fn note_and_version(site: &Site, key: &str) -> String {
+async fn note_and_version(site: &FilesCluster, key: &str) -> String {
     let script = r#"echo "$(cat note) $(cat "$HOLDFAST_CODE_DIR/version")""#;
     let output =
         site.holdfast(&["keys", "exec", key, "--template", "shop", "--", "sh", "-c", script], 0).await;
@@ -183,7 +183,7 @@ async fn the_code_certificate_round_and_generations_of_9b460cc2_continue() {
 async fn assert_continues(release: &Shipped) {
     let shipped = read_json(&fixture(release.commit, "shipped.json"));
     let mut site =
-        Site { cluster: start_on(release.commit, ARCHIVE, &shipped["peer"], plan().drones(1)).await };
+        FilesCluster { cluster: start_on(release.commit, ARCHIVE, &shipped["peer"], plan().drones(1)).await };
     site.wait_copies(3).await;
     site.cluster.wait_drone(0).await;
     assert_has_records(release, &site).await;

@@ -3,19 +3,19 @@
 use super::copies::plan;
 use crate::cli::{holdfast, said};
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_tests::harness::{LONG, wait_slowly};
 
 const AWAY: usize = 2;
 /// The record of a deletion takes less, and one row more.
 const DELETED_BYTES_MAX: u64 = 10_000;
 
-fn count_objects(site: &Site, index: usize, keys: &[Key]) -> u64 {
+fn count_objects(site: &FilesCluster, index: usize, keys: &[Key]) -> u64 {
     keys.iter().map(|key| site.objects(index, key).len() as u64).sum()
 }
 
 /// It takes a drone, whose session may have been at the controller that has just stopped.
-async fn delete(site: &Site, key: &Key) {
+async fn delete(site: &FilesCluster, key: &Key) {
     wait_slowly("the files are deleted", LONG, async || {
         let output = holdfast(&["--controller", &site.url(), "files", "delete", &key.name, "--yes"]).await;
         if output.status.success() { Ok(()) } else { Err(said(&output)) }
@@ -23,7 +23,7 @@ async fn delete(site: &Site, key: &Key) {
     .await;
 }
 
-async fn wait_data_gone(site: &Site, index: usize, key: &Key) {
+async fn wait_data_gone(site: &FilesCluster, index: usize, key: &Key) {
     wait_slowly(&format!("the copy {index} has no data of {}", key.name), LONG, async || {
         let objects = site.objects(index, key);
         if objects.values().sum::<u64>() < DELETED_BYTES_MAX { Ok(()) } else { Err(objects) }
@@ -33,7 +33,7 @@ async fn wait_data_gone(site: &Site, index: usize, key: &Key) {
 
 #[tokio::test]
 async fn a_key_that_is_deleted_while_a_controller_is_away_is_gone_there_after_its_return() {
-    let mut site = Site::start(plan()).await;
+    let mut site = FilesCluster::start(plan()).await;
     let [mut deleted, mut kept] = ["deleted", "kept"].map(|name| Key::plain(&site.cluster, name));
     for key in [&mut deleted, &mut kept] {
         site.visit(0, key).await;
@@ -65,7 +65,7 @@ async fn a_key_that_is_deleted_while_a_controller_is_away_is_gone_there_after_it
 
 #[tokio::test]
 async fn deleted_data_also_goes_if_the_key_is_used_again_before_the_controller_returns() {
-    let mut site = Site::start(plan().drones(1)).await;
+    let mut site = FilesCluster::start(plan().drones(1)).await;
     let mut key = Key::plain(&site.cluster, "k");
     site.visit(0, &mut key).await;
     site.wait_rows_in(AWAY, &key).await;
@@ -85,7 +85,7 @@ async fn deleted_data_also_goes_if_the_key_is_used_again_before_the_controller_r
 
 #[tokio::test]
 async fn a_restart_that_has_missed_ten_saves_fetches_only_their_objects() {
-    let mut site = Site::start(plan().drones(1)).await;
+    let mut site = FilesCluster::start(plan().drones(1)).await;
     let mut keys: Vec<_> = (0..15).map(|number| Key::plain(&site.cluster, &format!("k{number}"))).collect();
     for key in &mut keys {
         site.visit(0, key).await;

@@ -2,13 +2,13 @@
 
 use super::copies::plan;
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_api::AccessRole;
 use holdfast_tests::harness::files_below;
 use reqwest::Method;
 
 /// Returns the response's status.
-async fn send(site: &Site, token: &str, method: Method, path: &str) -> u16 {
+async fn send(site: &FilesCluster, token: &str, method: Method, path: &str) -> u16 {
     let has_body = method == Method::PUT;
     let url = format!("{}/ctrl/files/{path}", site.url());
     let mut request = site.cluster.http.raw.request(method, url).bearer_auth(token);
@@ -20,7 +20,7 @@ async fn send(site: &Site, token: &str, method: Method, path: &str) -> u16 {
 
 #[tokio::test]
 async fn only_drones_and_admins_reach_the_objects_and_a_drone_cannot_claim_a_later_epoch() {
-    let site = Site::start(plan().controllers(1).drones(1).tokens()).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1).tokens()).await;
     let mut key = Key::plain(&site.cluster, "k");
     site.visit(0, &mut key).await;
     let (path, _) = site.objects(0, &key).pop_first().unwrap();

@@ -3,7 +3,7 @@
 use super::copies::STORE;
 use crate::files::database::Engine;
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use crate::files::visitor::{Visitor, assert_none_lost};
 use holdfast_tests::harness::{KEY_DOMAIN, KeyUrl, LONG, Process, wait_until};
 use holdfast_tests::hosts::HostClient;
@@ -24,7 +24,7 @@ pub struct App {
 
 impl App {
     /// Returns once a write is acknowledged. The cluster must have a public directory.
-    pub async fn start(site: &mut Site, ttl_ms: Option<u64>) -> Self {
+    pub async fn start(site: &mut FilesCluster, ttl_ms: Option<u64>) -> Self {
         let (mut proxy, address) = site.cluster.prepare_proxy();
         proxy.start();
         let mut key = ENGINE.key(&site.cluster);
@@ -38,13 +38,13 @@ impl App {
     }
 
     /// Starts another key of the same template, behind the same proxy.
-    pub async fn sibling(&self, site: &Site, name: String) -> Self {
+    pub async fn sibling(&self, site: &FilesCluster, name: String) -> Self {
         let mut key = self.key.clone();
         key.name = name;
         Self::open(site, Arc::clone(&self.proxy), self.address, key).await
     }
 
-    async fn open(site: &Site, proxy: Arc<Process>, address: SocketAddr, key: Key) -> Self {
+    async fn open(site: &FilesCluster, proxy: Arc<Process>, address: SocketAddr, key: Key) -> Self {
         let http = &site.cluster.http;
         let connect = format!("{}/ctrl/connect", site.url());
         let url = wait_until("the key gets a URL", LONG, async || {
@@ -69,18 +69,18 @@ impl App {
     }
 
     /// Checks that the store has every acknowledged write. No client may be writing.
-    pub async fn assert_saved(&self, site: &Site) {
+    pub async fn assert_saved(&self, site: &FilesCluster) {
         let dir = site.unpack_head(STORE, &self.key).await.unwrap();
         self.assert_all_in(site, dir.path(), STORE).await;
     }
 
     /// Waits until one copy alone has them.
-    pub async fn wait_saved_in(&self, site: &Site, index: usize) {
+    pub async fn wait_saved_in(&self, site: &FilesCluster, index: usize) {
         let dir = site.wait_head_in(index, &self.key).await;
         self.assert_all_in(site, dir.path(), &site.copy_url(index)).await;
     }
 
-    async fn assert_all_in(&self, site: &Site, dir: &Path, place: &str) {
+    async fn assert_all_in(&self, site: &FilesCluster, dir: &Path, place: &str) {
         let rows = ENGINE.recover(&site.cluster, dir).await;
         assert_none_lost(&self.visitor.acks(), &rows, place);
     }

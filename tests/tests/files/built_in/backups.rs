@@ -3,7 +3,7 @@
 use super::copies::plan;
 use super::restores::{LEASE, restore_first};
 use crate::files::key::{Key, LARGE_BYTES};
-use crate::files::site::{Site, export, holdfast};
+use crate::files::site::{FilesCluster, export, holdfast};
 use crate::support::destroy_drone;
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::files::SaveKind;
@@ -12,7 +12,7 @@ use holdfast_tests::harness::files_below;
 use std::path::Path;
 
 /// Returns the number of bytes that it has uploaded.
-async fn back_up(site: &Site, s3: &S3) -> u64 {
+async fn back_up(site: &FilesCluster, s3: &S3) -> u64 {
     let before = s3.uploaded_bytes();
     holdfast(&["--controller", &site.url(), "files", "backup", &s3.url()], &s3.variables(), 0).await;
     s3.uploaded_bytes() - before
@@ -21,7 +21,7 @@ async fn back_up(site: &Site, s3: &S3) -> u64 {
 #[tokio::test]
 async fn a_second_backup_copies_only_what_has_changed_and_carries_a_deletion() {
     let s3 = S3::start().await;
-    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     let [mut idle, mut deleted] = ["idle", "deleted"].map(|name| Key::large(&site.cluster, name));
     let mut changed = Key::plain(&site.cluster, "changed");
     for key in [&mut idle, &mut deleted, &mut changed] {
@@ -52,7 +52,7 @@ async fn a_second_backup_copies_only_what_has_changed_and_carries_a_deletion() {
 
 #[tokio::test]
 async fn three_backups_that_start_at_once_each_make_a_generation() {
-    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     site.visit(0, &mut Key::large(&site.cluster, "k")).await;
     let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
     let args = ["files", "backup", &url, "--with-controllers"];
@@ -62,7 +62,7 @@ async fn three_backups_that_start_at_once_each_make_a_generation() {
 
 #[tokio::test]
 async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers_copy() {
-    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     let target = tempfile::tempdir().unwrap();
     let url = format!("file://{}", target.path().display());
     // The last save needs the manifest of the second for a row, but not the pack with the large file.
@@ -94,7 +94,7 @@ async fn a_backup_lists_only_saves_that_it_has_and_never_goes_into_a_controllers
 #[tokio::test]
 async fn a_target_that_has_lost_its_backup_is_refused_until_the_operator_forgets_that_backup() {
     let s3 = S3::start().await;
-    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     site.visit(0, &mut Key::plain(&site.cluster, "k")).await;
     back_up(&site, &s3).await;
     for (name, _) in s3.objects().await {
@@ -112,7 +112,7 @@ async fn a_target_that_has_lost_its_backup_is_refused_until_the_operator_forgets
 
 #[tokio::test]
 async fn a_backup_to_a_disk_that_is_not_mounted_fails_also_after_a_restore() {
-    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    let mut site = FilesCluster::start(plan().controllers(1).lease(LEASE).drones(1)).await;
     site.visit(0, &mut Key::plain(&site.cluster, "k")).await;
     let [disk, away, state] = ["disk", "away", "state"].map(|name| site.cluster.dir().join(name));
     let url = format!("file://{}", disk.display());
@@ -149,7 +149,7 @@ fn damage_a_pack(dir: &Path) {
 
 #[tokio::test]
 async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_name() {
-    let site = Site::start(plan().controllers(1).drones(1)).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     let target = tempfile::tempdir().unwrap();
     let url = format!("file://{}", target.path().display());
     let restore = async |flags: &[&str], code| {
@@ -185,7 +185,7 @@ async fn a_deleted_key_comes_back_from_a_backup_as_it_was_last_or_at_a_time_or_n
 
 #[tokio::test]
 async fn a_verification_repairs_a_copy_before_it_returns() {
-    let site = Site::start(plan().drones(1)).await;
+    let site = FilesCluster::start(plan().drones(1)).await;
     let mut key = Key::large(&site.cluster, "k");
     site.visit(0, &mut key).await;
     site.wait_copies(3).await;

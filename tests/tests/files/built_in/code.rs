@@ -4,7 +4,7 @@ use super::copies::{STORE, plan};
 use super::moves::switch;
 use super::restores::{LEASE, restore_first};
 use crate::files::key::{Key, LARGE_BYTES};
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use crate::support::destroy_drone;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::files::FilesState;
@@ -17,7 +17,7 @@ use std::fs;
 const TEMPLATE: &str = "shop";
 
 /// Its backend has the content of the code's file `release` in its environment.
-fn customer(site: &Site, name: &str) -> Key {
+fn customer(site: &FilesCluster, name: &str) -> Key {
     let mut key = Key::plain(&site.cluster, "");
     name.clone_into(&mut key.name);
     key.template = Some(TEMPLATE);
@@ -25,14 +25,14 @@ fn customer(site: &Site, name: &str) -> Key {
     key
 }
 
-fn write_code(site: &Site, name: &str, content: impl AsRef<[u8]>) {
+fn write_code(site: &FilesCluster, name: &str, content: impl AsRef<[u8]>) {
     let dir = site.cluster.dir().join("source");
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join(name), content).unwrap();
 }
 
 /// Returns what the command said, and the version. The command has no credentials for a bucket.
-async fn put(site: &Site, release: &str) -> (String, u64) {
+async fn put(site: &FilesCluster, release: &str) -> (String, u64) {
     write_code(site, "release", release);
     let [file, dir] = ["shop.json", "source"].map(|name| site.cluster.dir().join(name).display().to_string());
     fs::write(&file, customer(site, "").spawn_config().to_string()).unwrap();
@@ -40,18 +40,18 @@ async fn put(site: &Site, release: &str) -> (String, u64) {
     (said, site.cluster.client().template(TEMPLATE).await.unwrap().version)
 }
 
-async fn release_of_a_new_key(site: &Site, name: &str) -> Value {
+async fn release_of_a_new_key(site: &FilesCluster, name: &str) -> Value {
     Box::pin(site.read(&customer(site, name))).await.1.env["RELEASE"].clone()
 }
 
-async fn go_back_to(site: &Site, version: u64) {
+async fn go_back_to(site: &FilesCluster, version: u64) {
     let mut request = RollbackRequest::default();
     request.to = Some(version);
     site.cluster.client().roll_back_template(TEMPLATE, &request).await.unwrap();
 }
 
 /// The controllers get the last state that the backup at `url` has.
-async fn lose_everything_and_restore(site: &mut Site, url: &str) {
+async fn lose_everything_and_restore(site: &mut FilesCluster, url: &str) {
     destroy_drone(&mut site.cluster.drones[0]).await;
     site.destroy_controller(0);
 
@@ -69,7 +69,7 @@ async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_contr
     let s3 = S3::start().await;
     let plan =
         Cluster::builder().controllers(1).drones(1).files_dirs().files_store(&s3.url(), &s3.variables());
-    let mut site = Site::start(plan).await;
+    let mut site = FilesCluster::start(plan).await;
     let mut library = vec![0_u8; LARGE_BYTES];
     rand::fill(&mut library[..]);
     write_code(&site, "library", library);
@@ -105,7 +105,7 @@ async fn a_drone_passes_code_on_to_a_bucket_and_every_version_moves_to_the_contr
 
 #[tokio::test]
 async fn a_backup_brings_back_the_code_of_every_version_after_all_machines_are_lost() {
-    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    let mut site = FilesCluster::start(plan().controllers(1).lease(LEASE).drones(1)).await;
     let (_, first) = put(&site, "one").await;
     put(&site, "two").await;
     let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
@@ -123,7 +123,7 @@ async fn a_backup_brings_back_the_code_of_every_version_after_all_machines_are_l
 
 #[tokio::test]
 async fn a_restore_that_undoes_the_deletion_of_a_template_takes_its_code_from_an_earlier_generation() {
-    let mut site = Site::start(plan().controllers(1).lease(LEASE).drones(1)).await;
+    let mut site = FilesCluster::start(plan().controllers(1).lease(LEASE).drones(1)).await;
     put(&site, "one").await;
     let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
     site.holdfast(&["files", "backup", &url, "--with-controllers"], 0).await;

@@ -4,7 +4,7 @@
 use super::copies::plan;
 use super::full::leave_room;
 use crate::files::key::{Key, LARGE_BYTES};
-use crate::files::site::{Site, rows_in};
+use crate::files::site::{FilesCluster, rows_in};
 use holdfast_api::files::{FilesHistory, SaveId};
 use holdfast_tests::harness::{FileSystem, LONG, lacks_machines, wait_slowly};
 use serde_json::json;
@@ -22,7 +22,7 @@ async fn expired_saves_and_a_failed_upload_go_and_every_kept_save_stays_whole() 
     if lacks_machines() {
         return;
     }
-    let mut site = Site::start(plan().drones(1).controller_machines(FileSystem::Ext4)).await;
+    let mut site = FilesCluster::start(plan().drones(1).controller_machines(FileSystem::Ext4)).await;
     // Later saves need the objects of the first, which expires. Those of the others are mostly data that the
     // next save replaces.
     let mut key = Key::plain(&site.cluster, "k");

@@ -2,7 +2,7 @@
 
 use crate::cli::{holdfast, said};
 use crate::files::key::Key;
-use crate::files::site::{Site, rows_in, untar};
+use crate::files::site::{FilesCluster, rows_in, untar};
 use crate::support::metric;
 use holdfast_api::files::SaveId;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
@@ -19,7 +19,7 @@ pub fn plan() -> ClusterBuilder {
     Cluster::builder().drones(2).built_in_files()
 }
 
-impl Site {
+impl FilesCluster {
     /// Waits until the status at the controller `asked` counts so many complete copies.
     pub async fn wait_copies_at(&self, asked: usize, count: u64) -> FilesStatus {
         let url = format!("{}/ctrl/files/status", self.cluster.url(asked));

@@ -2,13 +2,13 @@
 
 use super::copies::plan;
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_tests::harness::{LONG, wait_slowly};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 /// Flips a bit in each of a key's objects, in place and without a trace in their times.
-fn flip_bits(site: &Site, index: usize, key: &Key) {
+fn flip_bits(site: &FilesCluster, index: usize, key: &Key) {
     let objects = site.objects(index, key);
     assert!(objects.len() > 1, "a manifest and a pack: {objects:?}");
     for (path, bytes) in objects {
@@ -22,7 +22,7 @@ fn flip_bits(site: &Site, index: usize, key: &Key) {
 }
 
 /// A key whose only save is in all three copies.
-async fn saved_key(site: &Site, name: &str) -> Key {
+async fn saved_key(site: &FilesCluster, name: &str) -> Key {
     let mut key = Key::large(&site.cluster, name);
     site.visit(0, &mut key).await;
     for index in 0..3 {
@@ -33,7 +33,7 @@ async fn saved_key(site: &Site, name: &str) -> Key {
 
 #[tokio::test]
 async fn the_scrub_finds_flipped_bits_and_repairs_them() {
-    let site = Site::start(plan().drones(1).controller_flag("--files-scrub-every", "2s")).await;
+    let site = FilesCluster::start(plan().drones(1).controller_flag("--files-scrub-every", "2s")).await;
     let key = Box::pin(saved_key(&site, "k")).await;
     flip_bits(&site, 1, &key);
     site.wait_rows_in(1, &key).await;
@@ -48,7 +48,7 @@ async fn the_scrub_finds_flipped_bits_and_repairs_them() {
 
 #[tokio::test]
 async fn a_start_through_a_damaged_copy_gets_the_right_files() {
-    let site = Site::start(plan()).await;
+    let site = FilesCluster::start(plan()).await;
     let mut keys = Vec::new();
     for name in ["first", "second", "third"] {
         keys.push(Box::pin(saved_key(&site, name)).await);

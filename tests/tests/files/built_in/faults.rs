@@ -4,7 +4,7 @@
 use super::app::App;
 use super::copies::plan;
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_tests::harness::{ClusterBuilder, LONG, lacks_machines, skip, wait_slowly, wait_until};
 use nix::sys::signal::Signal;
 use std::fs;
@@ -12,15 +12,15 @@ use std::path::Path;
 use tokio::process::Command;
 
 /// The drone names the controller at index 0 first, so that is the copy to break.
-async fn start(plan: ClusterBuilder) -> (Site, App) {
-    let mut site = Site::start(plan.drones(1).public_dir()).await;
+async fn start(plan: ClusterBuilder) -> (FilesCluster, App) {
+    let mut site = FilesCluster::start(plan.drones(1).public_dir()).await;
     let app = Box::pin(App::start(&mut site, None)).await;
     site.wait_copies(3).await;
     (site, app)
 }
 
 /// Writes while the copy at `index` is broken, and waits until another controller reports it.
-async fn write_without(site: &Site, app: &App, index: usize) {
+async fn write_without(site: &FilesCluster, app: &App, index: usize) {
     app.write_without_failures().await;
     let asked = (index + 1) % 3;
     wait_slowly("only the broken copy is reported", LONG, async || {
@@ -30,7 +30,7 @@ async fn write_without(site: &Site, app: &App, index: usize) {
     .await;
 }
 
-async fn wait_repaired(site: &Site, app: &App, index: usize) {
+async fn wait_repaired(site: &FilesCluster, app: &App, index: usize) {
     app.wait_saved_in(site, index).await;
     site.wait_copies(3).await;
 }
@@ -142,7 +142,7 @@ async fn a_copy_that_is_emptied_while_it_runs_fetches_everything_again() {
 /// In the order of an `rm -r` that takes its time, and so removes what the copy has just found present.
 #[tokio::test]
 async fn a_copy_that_is_emptied_slowly_fetches_everything_again() {
-    let site = Site::start(plan().drones(1)).await;
+    let site = FilesCluster::start(plan().drones(1)).await;
     let mut keys = ["a", "b"].map(|name| Key::plain(&site.cluster, name));
     for key in &mut keys {
         site.visit(0, key).await;

@@ -2,7 +2,7 @@
 
 use super::copies::{STORE, plan};
 use crate::files::key::{Key, LARGE_BYTES};
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_api::files::FilesState;
 use holdfast_api::files_copies::FilesStatus;
 use holdfast_tests::harness::{FileSystem, LONG, lacks_machines, wait_slowly};
@@ -15,7 +15,7 @@ const LEASE: &str = "renew=1s,soft=40s,hard=50s,expiry=60s";
 const ROOM_BYTES: u64 = LARGE_BYTES as u64 / 5;
 
 /// Takes all but `bytes` of the room that each copy reports.
-pub async fn leave_room(site: &Site, bytes: u64) {
+pub async fn leave_room(site: &FilesCluster, bytes: u64) {
     let status = site.wait_copies(3).await;
     for (copy, controller) in status.controllers.iter().zip(&site.cluster.controllers) {
         let ballast = File::create(controller.files_dir().with_file_name("ballast")).unwrap();
@@ -29,7 +29,7 @@ pub async fn leave_room(site: &Site, bytes: u64) {
     .await;
 }
 
-async fn wait_renewal(site: &Site, key: &Key) {
+async fn wait_renewal(site: &FilesCluster, key: &Key) {
     let before = site.cluster.key(&key.name).await.unwrap();
     wait_slowly("the key is renewed", LONG, async || {
         let now = site.cluster.key(&key.name).await.unwrap();
@@ -44,7 +44,7 @@ async fn a_full_store_refuses_saves_clearly_while_renewals_go_on_and_a_deletion_
     if lacks_machines() {
         return;
     }
-    let site = Site::start(plan().lease(LEASE).controller_machines(FileSystem::Ext4)).await;
+    let site = FilesCluster::start(plan().lease(LEASE).controller_machines(FileSystem::Ext4)).await;
     let [mut old, mut new] = ["old", "new"].map(|name| Key::large(&site.cluster, name));
     let mut running = Key::plain(&site.cluster, "running");
     for _ in 0..3 {

@@ -3,21 +3,21 @@
 use super::app::App;
 use super::copies::plan;
 use crate::files::key::{Key, SHORT_TTL_MS};
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use crate::support::destroy_drone;
 use holdfast_api::files_copies::FilesStatus;
 use holdfast_tests::harness::{FileSystem, LONG, Machine, lacks_machines, wait_slowly};
 use reqwest::Method;
 
 /// Adds the drone of the machine whose controller is at `index`.
-async fn add_drone_beside(site: &mut Site, index: usize) {
+async fn add_drone_beside(site: &mut FilesCluster, index: usize) {
     let mut urls = site.cluster.urls();
     urls.rotate_left(index);
     site.cluster.add_drone(&urls).await;
 }
 
 /// Destroys a controller, its copy and the drone that runs the app. Then puts a new machine in their place.
-async fn replace_under_writes(site: &mut Site, app: &App, index: usize) {
+async fn replace_under_writes(site: &mut FilesCluster, app: &App, index: usize) {
     // The successor starts on the machine that is destroyed next.
     site.steer(index + 1).await;
     let writers = app.visitor.writers(16);
@@ -38,7 +38,7 @@ async fn replace_under_writes(site: &mut Site, app: &App, index: usize) {
 
 #[tokio::test]
 async fn one_machine_grows_to_three_and_each_is_destroyed_under_writes_and_replaced() {
-    let mut site = Site::start(plan().controllers(1).drones(1).public_dir()).await;
+    let mut site = FilesCluster::start(plan().controllers(1).drones(1).public_dir()).await;
     let mut asleep = Key::large(&site.cluster, "asleep");
     site.visit(0, &mut asleep).await;
     site.wait_copies(1).await;
@@ -65,7 +65,7 @@ async fn a_second_controller_votes_only_once_its_copy_is_complete() {
     if lacks_machines() {
         return;
     }
-    let mut site = Site::start(plan().controllers(1).drones(1)).await;
+    let mut site = FilesCluster::start(plan().controllers(1).drones(1)).await;
     let mut early = Key::large(&site.cluster, "early");
     site.visit(0, &mut early).await;
     let second = site.cluster.new_controller(&[]);
@@ -94,8 +94,8 @@ async fn a_second_controller_votes_only_once_its_copy_is_complete() {
 
 /// Returns a cluster whose third copy is full and lacks the key, and which has refused to remove member 2 for
 /// that reason.
-async fn refuse_a_removal() -> (Site, Key) {
-    let site = Site::start(plan().drones(1).built_in_files_on_own_disks()).await;
+async fn refuse_a_removal() -> (FilesCluster, Key) {
+    let site = FilesCluster::start(plan().drones(1).built_in_files_on_own_disks()).await;
     site.wait_copies(3).await;
     site.cluster.controllers[2].machine().fill_disk();
     let mut key = Key::large(&site.cluster, "k");

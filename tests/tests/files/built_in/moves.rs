@@ -2,20 +2,20 @@
 
 use super::copies::STORE;
 use crate::files::key::Key;
-use crate::files::site::{Site, holdfast, rows_in, untar};
+use crate::files::site::{FilesCluster, holdfast, rows_in, untar};
 use holdfast_api::files::{FilesHistory, FilesState, Save};
 use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 
 /// It takes a drone that has the key's store.
-async fn history(site: &Site, key: &Key) -> Vec<Save> {
+async fn history(site: &FilesCluster, key: &Key) -> Vec<Save> {
     let path = format!("key/files/history?name={}", key.name);
     wait_slowly("a drone reads the history", LONG, async || site.get(&path).await.success::<FilesHistory>())
         .await
         .saves
 }
 
-async fn rows_of(site: &Site, s3: &S3, store: &str, key: &Key, save: &Save) -> Vec<u64> {
+async fn rows_of(site: &FilesCluster, s3: &S3, store: &str, key: &Key, save: &Save) -> Vec<u64> {
     let archive = site.cluster.dir().join("save.tar").display().to_string();
     let id = save.id.to_string();
     let export = ["files", "export", &key.name, "--save", &id, "--files-store", store, "-o", &archive];
@@ -24,7 +24,7 @@ async fn rows_of(site: &Site, s3: &S3, store: &str, key: &Key, save: &Save) -> V
 }
 
 /// Drains the drones, moves the keys, and restarts the drones with the new store.
-pub async fn switch(site: &mut Site, s3: &S3, store: &str) {
+pub async fn switch(site: &mut FilesCluster, s3: &S3, store: &str) {
     for drone in &site.cluster.drones {
         site.holdfast(&["drones", "drain", &drone.label], 0).await;
     }
@@ -37,7 +37,7 @@ pub async fn switch(site: &mut Site, s3: &S3, store: &str) {
 }
 
 /// Checks each key's history in the new store, and then wakes it on a drone that has to download it.
-async fn move_all(site: &mut Site, s3: &S3, store: &str, keys: &mut [Key], drone: usize) {
+async fn move_all(site: &mut FilesCluster, s3: &S3, store: &str, keys: &mut [Key], drone: usize) {
     let mut histories = Vec::new();
     for key in keys.iter() {
         histories.push(history(site, key).await);
@@ -63,7 +63,7 @@ async fn move_all(site: &mut Site, s3: &S3, store: &str, keys: &mut [Key], drone
 async fn every_key_moves_with_its_history_from_s3_to_the_controllers_and_back() {
     let s3 = S3::start().await;
     let plan = Cluster::builder().drones(2).files_dirs().files_store(&s3.url(), &s3.variables());
-    let mut site = Site::start(plan).await;
+    let mut site = FilesCluster::start(plan).await;
     let mut keys = vec![Key::large(&site.cluster, "large"), Key::plain(&site.cluster, "small")];
     let mut deleted = Key::plain(&site.cluster, "deleted");
     for index in [0, 1, 1] {
@@ -91,7 +91,7 @@ async fn a_full_store_moves_with_the_changes_that_it_has_refused() {
     let s3 = S3::start().await;
     let plan =
         Cluster::builder().controllers(1).drones(2).files_dirs().files_store(&s3.url(), &s3.variables());
-    let mut site = Site::start(plan).await;
+    let mut site = FilesCluster::start(plan).await;
     let mut key = Key::plain(&site.cluster, "k");
     site.visit(0, &mut key).await;
     let backend = site.wake_at(0, &mut key).await;

@@ -2,7 +2,7 @@
 
 use super::app::App;
 use super::copies::plan;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use futures::future::join_all;
 use holdfast_tests::harness::{FileSystem, PowerCut, lacks_machines};
 use nix::sys::signal::Signal;
@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 /// Enough that a replica writes the saves of several keys in one job.
 const KEYS: usize = 6;
 
-async fn cut_under_writes(site: &mut Site, apps: &[App], cut: PowerCut) {
+async fn cut_under_writes(site: &mut FilesCluster, apps: &[App], cut: PowerCut) {
     let writers: Vec<_> = apps.iter().map(|app| app.visitor.writers(3)).collect();
     join_all(apps.iter().map(|app| app.visitor.wait_acks(10))).await;
     // No controller may go on syncing while the power of another is being cut.
@@ -37,7 +37,7 @@ async fn cut_all(file_system: FileSystem, times: usize) {
         return;
     }
     let machines = plan().drones(3).public_dir().controller_machines(file_system).drone_machines(file_system);
-    let mut site = Site::start(machines).await;
+    let mut site = FilesCluster::start(machines).await;
     let first = Box::pin(App::start(&mut site, None)).await;
     let mut apps = join_all((1..KEYS).map(|number| first.sibling(&site, format!("k{number}")))).await;
     apps.push(first);

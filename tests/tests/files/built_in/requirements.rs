@@ -2,7 +2,7 @@
 
 use super::copies::{STORE, plan};
 use crate::backup::restore;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use holdfast_tests::harness::{Cluster, LONG, wait_slowly};
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/d4d9bae2/s
 
 #[tokio::test]
 async fn a_cluster_from_before_the_built_in_store_gets_it_after_a_restore() {
-    let mut site = Site { cluster: Cluster::builder().controllers(1).files_dirs().start().await };
+    let mut site = FilesCluster { cluster: Cluster::builder().controllers(1).files_dirs().start().await };
     let stored = tempfile::tempdir().unwrap();
     assert!(Command::new("tar").args(["-xf", RELEASED]).current_dir(&stored).status().unwrap().success());
     site.cluster.drones[0].terminate().await;
@@ -31,7 +31,7 @@ async fn a_cluster_from_before_the_built_in_store_gets_it_after_a_restore() {
 
 #[tokio::test]
 async fn a_voter_without_a_files_directory_is_named() {
-    let mut site = Site::start(plan().drones(1)).await;
+    let mut site = FilesCluster::start(plan().drones(1)).await;
     site.wait_copies(3).await;
     site.cluster.controllers[2].terminate().await;
     site.cluster.controllers[2].unset_flag("--files-dir");

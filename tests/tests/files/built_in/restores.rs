@@ -3,7 +3,7 @@
 use super::copies::plan;
 use crate::backup::restore;
 use crate::files::key::Key;
-use crate::files::site::Site;
+use crate::files::site::FilesCluster;
 use crate::support::destroy_drone;
 use holdfast_api::files::FilesStores;
 use holdfast_tests::harness::{LONG, wait_until};
@@ -14,8 +14,8 @@ pub const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 
 /// Three complete copies and a backup of the controllers. The first key has changed since that backup, and
 /// the second is newer.
-async fn outdate_a_backup() -> (Site, PathBuf, [Key; 2]) {
-    let site = Site::start(plan().lease(LEASE)).await;
+async fn outdate_a_backup() -> (FilesCluster, PathBuf, [Key; 2]) {
+    let site = FilesCluster::start(plan().lease(LEASE)).await;
     let mut keys = ["old", "new"].map(|name| Key::plain(&site.cluster, name));
     site.visit(0, &mut keys[0]).await;
     let backup = site.cluster.dir().join("backup");
@@ -27,13 +27,13 @@ async fn outdate_a_backup() -> (Site, PathBuf, [Key; 2]) {
     (site, backup, keys)
 }
 
-pub async fn restore_first(site: &mut Site, source: &Path) {
+pub async fn restore_first(site: &mut FilesCluster, source: &Path) {
     restore(&mut site.cluster, source).await;
     site.cluster.wait_controller(0).await;
 }
 
 /// A take-over waits for the reports of the drones that it knows.
-async fn wait_drones(site: &Site, count: u64) {
+async fn wait_drones(site: &FilesCluster, count: u64) {
     wait_until("the drones are connected", LONG, async || {
         let FilesStores { stores } = site.get("files/stores").await.success()?;
         if stores.iter().any(|store| store.drones == count) { Ok(()) } else { Err(format!("{stores:?}")) }
@@ -42,7 +42,7 @@ async fn wait_drones(site: &Site, count: u64) {
 }
 
 /// Adds the other two controllers, whose data directories are empty.
-async fn add_the_others(site: &mut Site) {
+async fn add_the_others(site: &mut FilesCluster) {
     for index in [1, 2] {
         site.cluster.restart_controller(index);
         site.cluster.add(index).await;
@@ -51,7 +51,7 @@ async fn add_the_others(site: &mut Site) {
 }
 
 /// Starts the key, which must have its rows and be told that it may have gone back.
-async fn assert_is_told(site: &Site, key: &Key) {
+async fn assert_is_told(site: &FilesCluster, key: &Key) {
     let starts = site.cluster.journal.events().len();
     let (_, found) = site.read(key).await;
     assert_eq!(found.rows, key.rows);
@@ -131,7 +131,7 @@ async fn a_restore_with_all_directories_loses_nothing_and_finds_keys_that_the_ba
 
 #[tokio::test]
 async fn all_three_are_lost_and_a_backup_of_the_files_brings_the_keys_back() {
-    let mut site = Site::start(plan().lease(LEASE).drones(1)).await;
+    let mut site = FilesCluster::start(plan().lease(LEASE).drones(1)).await;
     let mut keys = [Key::large(&site.cluster, "idle"), Key::plain(&site.cluster, "changed")];
     for key in &mut keys {
         site.visit(0, key).await;
@@ -161,7 +161,7 @@ async fn all_three_are_lost_and_a_backup_of_the_files_brings_the_keys_back() {
 
 #[tokio::test]
 async fn a_take_over_gets_the_last_save_from_a_drone_and_keeps_the_checkpoints_that_the_backup_has() {
-    let mut site = Site::start(plan().drones(1)).await;
+    let mut site = FilesCluster::start(plan().drones(1)).await;
     let mut key = Key::plain(&site.cluster, "k");
     let url = format!("file://{}", site.cluster.dir().join("elsewhere").display());
     site.visit(0, &mut key).await;

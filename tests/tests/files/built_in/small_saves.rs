@@ -2,12 +2,12 @@
 
 use super::copies::plan;
 use crate::files::key::Key;
-use crate::files::site::{Site, rows_in};
+use crate::files::site::{FilesCluster, rows_in};
 use holdfast_tests::harness::{LONG, lacks_machines, wait_slowly};
 use serde_json::json;
 
 /// Saves its small rows once a second.
-fn small_key(site: &Site) -> Key {
+fn small_key(site: &FilesCluster) -> Key {
     let mut key = Key::plain(&site.cluster, "k");
     key.config["executable"]["env"]["ROW_BYTES"] = json!("200");
     key.config["files"] = json!({"save": "interval", "every_seconds": 1});
@@ -15,7 +15,7 @@ fn small_key(site: &Site) -> Key {
 }
 
 /// The HTTP requests that all controllers have answered for drones.
-async fn drone_requests(site: &Site) -> u64 {
+async fn drone_requests(site: &FilesCluster) -> u64 {
     let mut count = 0;
     for index in 0..site.cluster.controllers.len() {
         let page = site.cluster.metrics(index).await;
@@ -26,7 +26,7 @@ async fn drone_requests(site: &Site) -> u64 {
 }
 
 /// Waits until the copy at `index` alone has all rows of the key.
-async fn wait_saved(site: &Site, index: usize, key: &Key) {
+async fn wait_saved(site: &FilesCluster, index: usize, key: &Key) {
     wait_slowly("the rows are saved", LONG, async || {
         let head = site.files(key).await.head.ok_or("there is no save")?;
         let rows = rows_in(site.unpack(&site.copy_url(index), key, head.id).await?.path());
@@ -37,7 +37,7 @@ async fn wait_saved(site: &Site, index: usize, key: &Key) {
 
 #[tokio::test]
 async fn a_small_save_reaches_every_copy_without_an_http_request() {
-    let site = Site::start(plan().drones(1).tokens()).await;
+    let site = FilesCluster::start(plan().drones(1).tokens()).await;
     let mut key = small_key(&site);
     // A drone also makes requests of its own now and then, and uploads a save for which the copies are slow.
     wait_slowly("a save without a request", 2 * LONG, async || {
@@ -58,7 +58,7 @@ async fn a_small_save_that_the_copies_refuse_is_reported_and_succeeds_later() {
     if lacks_machines() {
         return;
     }
-    let site = Site::start(plan().controllers(1).drones(1).built_in_files_on_own_disks()).await;
+    let site = FilesCluster::start(plan().controllers(1).drones(1).built_in_files_on_own_disks()).await;
     let mut key = small_key(&site);
     site.wake(&mut key).await;
     wait_saved(&site, 0, &key).await;

@@ -1,6 +1,6 @@
 //! Pebble and `services.py`, in a network of namespaces that has no way out.
 
-use crate::machines::site::{CLUSTER, Machine, PROXY_PORT, Site, run};
+use crate::machines::site::{CLUSTER, Machine, MachineNetwork, PROXY_PORT, run};
 use holdfast_tests::harness::{LONG, binary, command, wait_slowly};
 use holdfast_tests::hosts::Network;
 use nix::sys::signal::Signal;
@@ -17,13 +17,13 @@ const SERVICES: &str = include_str!("services.py");
 pub struct Pebble {
     pub machine: Machine,
     _net: Network,
-    pub site: Site,
+    pub site: MachineNetwork,
 }
 
 impl Pebble {
     /// The cluster's name leads to the first of the machines, on which Holdfast is not set up yet.
     pub async fn with_machines<const N: usize>() -> (Self, [Machine; N]) {
-        let site = Site::new();
+        let site = MachineNetwork::new();
         let net = Network::make(N + 1);
         let resolv_conf = site.dir.path().join("resolv.conf");
         fs::write(&resolv_conf, format!("nameserver {}\n", net.addr(N))).unwrap();

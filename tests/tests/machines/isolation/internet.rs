@@ -6,7 +6,7 @@
 //! ```
 
 use super::probe::{PYTHON, script};
-use crate::machines::site::{Machine, Site, run};
+use crate::machines::site::{Machine, MachineNetwork, run};
 use holdfast_tests::harness::{Namespace, command};
 use holdfast_tests::hosts::Network;
 use nix::sched::{CloneFlags, setns};
@@ -32,14 +32,14 @@ const LEASE: &str = "renew=10s,soft=280s,hard=290s,expiry=330s";
 pub struct Internet {
     pub gateway: Machine,
     pub net: Network,
-    site: Site,
+    site: MachineNetwork,
     original_network: File,
 }
 
 impl Internet {
     /// Holdfast is not set up on the machines yet.
     pub fn with_machines<const N: usize>(names: [&str; N]) -> (Self, [Machine; N]) {
-        let site = Site::new();
+        let site = MachineNetwork::new();
         let net = Network::make(N + 1);
         let mut gateway = place(site.machine("gateway", 0), net.namespace(N), 1);
         gateway.sh("echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad
