@@ -8,7 +8,6 @@ import re
 import secrets
 import select
 import shlex
-import shutil
 import signal
 import socket
 import ssl
@@ -20,7 +19,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
-from xml.etree import ElementTree
 
 from process_tree import killing_leftovers
 

@@ -58,20 +58,14 @@ pub struct Held {
 pub struct Counts {
     /// Backends started.
     pub spawned: u64,
-    /// Sessions that began with a list of backends.
-    pub lists: u64,
     /// Renewals granted.
     pub renewed: u64,
     /// Renewals refused.
     pub refused: u64,
     /// Backends ended by a controller.
     pub ended: u64,
-    /// Keys whose renewal was answered in any way.
-    pub answered: u64,
     /// Keys that were not renewed in time.
     pub lapsed: u64,
-    /// Longest time between two granted renewals of a key, or between its start and the first.
-    pub longest_gap: Duration,
     /// Least time that was left until a key's soft deadline when its renewal was granted, in milliseconds.
     pub least_margin_ms: Option<i64>,
 }
@@ -144,8 +138,6 @@ pub struct Behaviour {
     pub held: HashMap<String, Held>,
     /// Its counters.
     pub counts: Counts,
-    /// When the controller resumed this session, or acknowledged the last page of its backend list.
-    pub established: Option<Instant>,
     /// Of the backends in `held` and `ended`.
     pub(super) digest: BackendsDigest,
     clock: LocalClock,
@@ -174,8 +166,6 @@ impl Behaviour {
     pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake) {
         let resumed = handshake.resumed;
         self.renew_ms = i64::try_from(handshake.lease.unwrap_or_default().renew_ms).unwrap_or(i64::MAX);
-        self.established = None;
-        self.counts.lists += u64::from(!resumed);
         self.outgoing.clear();
         self.outbox.session_lost();
         self.held.values_mut().for_each(|held| held.ask_at = held.ask_at.min(held.deadlines.renew_at));
@@ -191,9 +181,8 @@ impl Behaviour {
     }
 
     fn next_page(&mut self) {
-        match self.pages.pop_front() {
-            Some(page) => self.outgoing.push(write(&MessageFromDrone::Backends(page))),
-            None => self.established = Some(Instant::now()),
+        if let Some(page) = self.pages.pop_front() {
+            self.outgoing.push(write(&MessageFromDrone::Backends(page)));
         }
     }
 
@@ -244,10 +233,10 @@ impl Behaviour {
                     }
                 }
             }
-            Incoming::RenewKeyResponse(answer) => self.answered(&answer, Instant::now(), self.clock.now_ms()),
+            Incoming::RenewKeyResponse(answer) => self.answered(&answer, self.clock.now_ms()),
             Incoming::RenewKeysResponse(answer) => {
-                let (now, now_ms) = (Instant::now(), self.clock.now_ms());
-                answer.keys.iter().for_each(|key| self.answered(key, now, now_ms));
+                let now_ms = self.clock.now_ms();
+                answer.keys.iter().for_each(|key| self.answered(key, now_ms));
             }
             Incoming::Other(_) => {}
         }
@@ -277,8 +266,7 @@ impl Behaviour {
         report(BackendState::Ready { address: ADDRESS });
     }
 
-    fn answered(&mut self, answer: &RenewedIn<'_>, now: Instant, now_ms: i64) {
-        self.counts.answered += 1;
+    fn answered(&mut self, answer: &RenewedIn<'_>, now_ms: i64) {
         let Some(deadlines) = answer.deadlines else {
             // No refusal if the drone has ended the backend meanwhile.
             self.counts.refused += u64::from(self.held.contains_key(answer.backend));
@@ -286,8 +274,6 @@ impl Behaviour {
         };
         self.counts.renewed += 1;
         if let Some(held) = self.held.get_mut(answer.backend) {
-            self.counts.longest_gap =
-                self.counts.longest_gap.max(now.saturating_duration_since(held.renewed));
             held.renewed = held.renewed.max(self.clock.instant(deadlines.renew_at - self.renew_ms));
             let margin_ms = held.deadlines.soft_terminate_at.saturating_sub(now_ms);
             self.counts.least_margin_ms =
@@ -300,26 +286,6 @@ impl Behaviour {
         let token = self.held.remove(backend).map(|held| held.token);
         self.outbox.push(backend, state, self.clock.now_ms(), token);
         self.ended.extend(token.map(|token| (backend.to_owned(), token)));
-    }
-
-    /// Lets a backend exit, if it runs.
-    pub fn end(&mut self, backend: &str) {
-        if self.held.contains_key(backend) {
-            self.report_end(backend, exited());
-        }
-    }
-
-    /// Ends these backends softly, which is two reports for each.
-    pub fn terminate(&mut self, backends: &[(String, u64)]) {
-        let terminating = BackendState::Terminating {
-            last_status: BackendStatus::Ready,
-            termination: TerminationKind::Soft,
-            reason: TerminationReason::KeyExpired,
-        };
-        for (backend, token) in backends {
-            self.outbox.push(backend, terminating.clone(), self.clock.now_ms(), Some(*token));
-        }
-        backends.iter().for_each(|(backend, _)| self.end(backend));
     }
 
     pub(super) fn queue_heartbeat(&mut self) {
