@@ -18,7 +18,7 @@ pub fn cluster() -> ClusterRecord {
     }
 }
 
-/// A drone of no pool at controller 1, which has not sent a heartbeat yet.
+/// A drone that is in no pool, is connected to controller 1, and has not sent a heartbeat yet.
 pub fn drone() -> DroneRecord {
     DroneRecord {
         cluster: "c:1".into(),

@@ -4,9 +4,8 @@
 //!   Store::backup ──▶ blocking thread: RocksDB snapshot ──rows──▶ Writer ──frames──▶ [channel] ──▶ HTTP body
 //! ```
 //!
-//! A backup copies and flushes nothing on disk: it reads a RocksDB snapshot (a sequence number) while entries
-//! are applied. The channel bounds its memory. A backup whose reader stalls is aborted, because its snapshot
-//! pins overwritten values on disk.
+//! A backup copies and flushes nothing on disk: it reads a RocksDB snapshot while entries are applied. The
+//! channel bounds its memory. A stalled reader aborts the backup, whose snapshot pins old values on disk.
 
 use crate::data_dir::lock::lock_usable_dir;
 use crate::data_dir::replay::{Replayed, replay};
@@ -194,7 +193,7 @@ fn write(
     }
 }
 
-/// Writes the rows of `frozen`, overlaid with the writes in `newer`.
+/// Writes the rows of the state snapshot `frozen`, overlaid with the later writes in `newer`.
 fn write_rows(
     frozen: &Frozen<'_>,
     newer: &Writes,

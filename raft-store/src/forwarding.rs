@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// The timeout for acquiring a just released lock for its next waiter. The release's own may be nearly over.
+/// The timeout for handing a released lock to its next waiter. The release may have used up its own timeout.
 const NEXT_CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// The backoff between attempts to reach a leader. A leader change refuses requests for a few milliseconds.
 const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
@@ -58,8 +58,8 @@ impl LeaderSearch {
     }
 }
 
-/// Refuses an acquisition early if checksums differ, even before the state records that. Format levels are
-/// not checked here, because a lagging replica does not know the current one.
+/// Refuses an acquisition if the replicas' checksums differ, even before the state records that. Does not
+/// refuse commands for their format level, because a lagging replica does not know the current level.
 pub fn early_refusal(replica: &Replica, command: &Command) -> Option<Answer> {
     let refusal = replica.checksums.refusal()?;
     command.acquires().then(|| refused(replica, refusal))
@@ -125,7 +125,7 @@ pub async fn propose_at(
 /// leader is still reachable, so it gets time to respond.
 async fn until_leader_lost(election: &Election, leader: u64) {
     let mut outlook = election.outlook();
-    // The sender lives as long as `election`.
+    // The wait cannot fail, since the channel's sender lives as long as `election`.
     let _ = outlook.wait_for(|now| now.leader.is_some_and(|id| id != leader)).await;
     let silent = outlook.wait_for(|now| !now.heard.contains(&leader));
     let _ = tokio::time::timeout(election.timing.response(), silent).await;
@@ -174,11 +174,11 @@ fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // The waiter's entry takes no admission slot: there is only one per release, which holds a slot.
+    // The next waiter's log entry skips admission control: there is only one per admitted release.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 
-/// Asks the leader to confirm a group of reads. Returns `None` if it is unknown, silent or replaced.
+/// Asks the leader to confirm a group of reads. Returns `None` if the leader is unknown, silent or replaced.
 pub async fn confirm_reads(replica: &Replica) -> Option<ReadIndexReply> {
     let leader = replica.leader.borrow().as_ref()?.id;
     let timeout = replica.election.timing.lease();

@@ -28,7 +28,7 @@ pub const WAIT_SLICE_MS: u64 = 20_000;
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Maximum number of keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
-/// Maximum locks in one renewal request. The cluster hashes them into 4,096-slot pages, and none may fill.
+/// Maximum locks in one renewal request. They are hashed into 16 pages of 256 slots, and no page may fill up.
 pub const ROUND_LOCKS_MAX: usize = 3000;
 /// Longest id of a set of locks that are renewed together, in bytes.
 pub const ROUND_ID_BYTES_MAX: usize = 128;
@@ -38,7 +38,7 @@ pub const ACTIVITIES_MAX: usize = 1024;
 pub const BACKENDS_PER_PAGE_MAX: usize = 1024;
 /// Maximum number of backends that a drone lists: 20,000 running, plus unacknowledged terminations.
 pub const BACKENDS_LISTED_MAX: usize = 65_536;
-/// Maximum bytes of output in one `Logs` message, counting one for each line ending.
+/// Maximum bytes of output in one `Logs` message. Each line ending counts as one byte.
 pub const LOGS_BYTES_MAX: usize = 64 * 1024;
 /// Longest time until the deadline of a drain, in milliseconds: thirty days.
 pub const DRAIN_DEADLINE_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;

@@ -33,7 +33,7 @@ pub enum TextSource {
 /// The part of a drone's archive that one request may read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveScope {
-    /// The key, whose tag does not matter.
+    /// The key. Its tag is ignored.
     pub key: KeyConfig,
     /// The cluster's id. The drone may earlier have served another cluster with the same key names.
     pub cluster_id: String,

@@ -1,4 +1,4 @@
-//! Supports arguments with two spellings. clap parses only one at a time, so the typed words select it.
+//! Supports arguments with two spellings. clap can parse only one, so the command line decides which.
 //!
 //! A command declares its key once, as a positional `KEY` or as `--key`, and this module adds the other
 //! spelling. Only a declared flag can also be set by an environment variable or the settings file.
@@ -11,13 +11,13 @@ use holdfast_settings::duration_ms;
 /// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // With a key from the environment, a mistyped `--wait` value must not become the key: the wrong lock.
+    // If the environment supplies the key, a mistyped `--wait` value must not be taken for the key to lock.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
     let value = words.iter().find_map(|word| word.strip_prefix("--wait=")).or(word_after_wait(words));
     let command = match value {
-        // In an environment variable 1 means true, but a number on the command line is a duration.
+        // A number after `--wait` is a duration, although 1 means true in the flag's environment variable.
         Some(word) if word.starts_with(|c: char| c.is_ascii_digit()) => {
             change_wait(command, |arg| arg.value_parser(duration_ms("wait", ANY_MS)))
         }

@@ -65,7 +65,7 @@ pub(crate) enum RoundChange {
 #[derive(Debug)]
 pub(crate) struct ReleaseRetries {
     pub(crate) is_failing: AtomicBool,
-    /// Held for a whole request while releases fail, so that only one is in flight.
+    /// While lock releases are failing, each release request holds this, so that only one is in flight.
     pub(crate) queue: tokio::sync::Mutex<()>,
     pub(crate) slots: Semaphore,
 }
@@ -80,7 +80,7 @@ impl Default for ReleaseRetries {
     }
 }
 
-/// The key watches that start from now, and still wait for a controller to name their start position.
+/// Key watches that were asked to start from "now", and wait for a controller to say which position that is.
 #[derive(Debug, Default)]
 pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
 

@@ -1,4 +1,4 @@
-//! Gathers the concurrent calls of a client into batches. `R` is the result of a call. `sharing` sends the batches.
+//! Gathers a client's concurrent calls into batches, which `sharing` sends. `R` is the result of a call.
 
 use bytes::Bytes;
 use holdfast_api::batch::CALLS_MAX;
@@ -24,7 +24,7 @@ pub(crate) struct QueuedCall<R> {
     /// The call's request body, if it is a lock acquisition.
     pub(crate) acquisition: Option<Bytes>,
     pub(crate) timeout: Duration,
-    /// Receives the call's result. If it is dropped, the caller sends the call unbatched.
+    /// Delivers the call's result. If this sender is dropped, the caller sends the call unbatched.
     pub(crate) result: oneshot::Sender<R>,
 }
 
@@ -55,7 +55,7 @@ impl<R> BatchQueues<R> {
 #[derive(Debug)]
 pub(crate) struct BatchQueue<R> {
     pub(crate) cluster: ClusterRef,
-    /// The tokio runtime that made the calls and must send them, since any other may be idle or shut down.
+    /// The tokio runtime that made the calls. It must send them, since another may be idle or shut down.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
     /// The body of the last acquisition that had to wait for its key. Identical calls skip batching.
@@ -72,8 +72,8 @@ struct QueueState<R> {
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns one sender's share of the calls in progress, each of which holds a reference to the queue.
-    /// Splitting the calls lets the client and the controller work concurrently.
+    /// Returns how many calls each sending task should take. Every call in progress holds a reference to the
+    /// queue, so the reference count is their number. Splitting them lets client and controller work at once.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }

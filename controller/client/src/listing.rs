@@ -50,7 +50,6 @@ pub struct DroneFilter {
     pub page_rows: Option<usize>,
 }
 
-/// Builds the query parameters of a listing.
 pub(crate) fn query(
     fields: impl IntoIterator<Item = (&'static str, Option<String>)>,
     page_rows: Option<usize>,

@@ -3,7 +3,7 @@ use holdfast_files::{Folder, ObjectName, SUMMARY_END_MAX, identify_manifest};
 use holdfast_types::files::SaveId;
 use std::io;
 
-/// Identifies a folder's key by its manifests. Also returns the newest one's id, readable or not. Blocks.
+/// Reads a folder's manifests to find its key. Also returns the newest save's id, even if unreadable. Blocks.
 pub(crate) fn identify(disk: &Disk, path: &str) -> io::Result<Option<(Folder, SaveId)>> {
     let manifests: Vec<ObjectName> =
         disk.objects(path)?.into_iter().rev().filter(|it| it.part == 0).collect();

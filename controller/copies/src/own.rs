@@ -30,7 +30,8 @@ const BULK_THREADS: usize = 2;
 const STALL: Duration = Duration::from_secs(5);
 /// Maximum number of damaged objects that are tracked in memory. The scrub finds any others again.
 const DAMAGED_MAX: usize = 10_000;
-/// The number of locks that serialise writes of fetched objects by size, so that duplicates get linked.
+/// The number of write locks for fetched objects. Equal sizes share a lock, so a duplicate waits for the
+/// first copy and is then hard-linked to it.
 const FETCH_LANES: usize = 16;
 
 /// The problem that a directory reports until its first attempt to open has finished.
@@ -39,8 +40,8 @@ pub(crate) const OPENING: &str = "it is not open yet";
 /// The objects that a running garbage collection must not delete. Lives until its last deletion has ended.
 #[derive(Default)]
 struct Pins {
-    /// Objects that saves have needed since the garbage collection began. A deletion holds this lock, so only
-    /// disk threads may take it.
+    /// Objects that saves have needed since the garbage collection began. This lock is held while a file is
+    /// deleted and can block for that long, so only disk threads may take it.
     names: Mutex<HashSet<String>>,
     is_stopped: AtomicBool,
 }
@@ -72,7 +73,7 @@ impl Drop for Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ObjectSource {
     Client,
-    /// An object from another replica. It may use all free room, and is hard-linked to an equal object.
+    /// An object from another replica. It may use all free space, and is hard-linked if its content exists.
     OtherReplica,
 }
 
@@ -87,23 +88,23 @@ pub(crate) struct PendingWrite {
 
 #[derive(Default)]
 pub(crate) struct DirectoryState {
-    /// The current marker, which is written to the disk periodically.
+    /// The current content of the directory's marker file, which is written to the disk periodically.
     pub marker: Marker,
     pub written: Marker,
     pub progress: Progress,
-    /// The log index as of which the marker file on disk lists the voters. Reported progress is capped at it.
+    /// The log index as of which the marker file's voter list is current. No progress beyond it is reported.
     pub noted_index: u64,
-    /// The latest epoch in which a cluster claimed this directory. `foreign_epoch` excludes this cluster.
+    /// The latest epoch in which this directory was claimed: by any cluster, and by another cluster.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
     pub contents: Contents,
-    /// The most room that a refused write has needed since the reclaimer's last pass.
+    /// The most disk space that a refused write has needed since the last background cleanup.
     pub wanted_room_bytes: Option<u64>,
     pub stuck_because: Option<String>,
     pub has_checksums: bool,
     pub closed_because: Option<String>,
-    /// The size that a directory without a marker had at the last attempt to open it.
+    /// The directory's size at the last attempt to open it without a marker, to see if it still changes.
     pub unmarked_bytes: u64,
     /// The number of keys' folders at the last check.
     pub key_folders: u64,
@@ -122,7 +123,7 @@ pub(crate) struct ReplicaDirectory {
     disk: Disk,
     raft: Arc<dyn RaftNode>,
     pub state: Mutex<DirectoryState>,
-    /// The directory's id while it is open. Each send, even of the same id, invalidates caches.
+    /// The directory's id while it is open. Every update, even to the same id, invalidates caches.
     pub opened: watch::Sender<Option<DirectoryId>>,
     /// Notified when an object fails its check, which starts a scrub.
     pub suspicion: Notify,
@@ -132,8 +133,8 @@ pub(crate) struct ReplicaDirectory {
     bulk_threads: Arc<Semaphore>,
 }
 
-/// Returns true for the saves that a full replica accepts, so that keys can start or be deleted. They have no
-/// content of their own, except for a restore from a backup, whose packs still need room.
+/// Returns true for the saves that even a full replica accepts, so that keys can start or be deleted. They
+/// have no content of their own, except for a restore from a backup, whose packs still need disk space.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }
@@ -212,7 +213,7 @@ impl ReplicaDirectory {
         ReplicaError::Full(format!("{FULL}: {}", self.named(why)))
     }
 
-    /// Asks the reclaimer for room, and returns the error for the refused write.
+    /// Asks the background cleanup to free disk space, and returns the error for the refused write.
     pub fn refuse(&self, needed_room_bytes: u64) -> ReplicaError {
         let mut state = self.state.lock();
         state.wanted_room_bytes = state.wanted_room_bytes.max(Some(needed_room_bytes));
@@ -225,7 +226,8 @@ impl ReplicaDirectory {
         Ok(space)
     }
 
-    /// Fails while this directory replaces another and too few voters know, so that it must confirm no save.
+    /// Fails if this directory replaces an earlier one, and too few voters know that yet. Until they do, it
+    /// must not confirm any save.
     pub fn check_announced(&self) -> Result<()> {
         if !self.state.lock().marker.is_unannounced {
             return Ok(());
@@ -323,7 +325,7 @@ impl ReplicaDirectory {
         }
     }
 
-    /// Hard-links an equal object under another path, if the replica has one. Blocks.
+    /// If the replica already has an object with this content, hard-links it instead of copying. Blocks.
     fn share(&self, path: &str, bytes: &[u8], content: Fingerprint) -> Option<Incoming> {
         let twin = self.state.lock().contents.find(content).filter(|twin| twin != path)?;
         let shared = self.disk.receive_as_link(&twin, bytes);
@@ -344,7 +346,7 @@ impl ReplicaDirectory {
         let object = (folder.clone(), name.to_owned());
         let class = SizeClass::of(&bytes);
         let is_fetched = source == ObjectSource::OtherReplica;
-        // Use separate locks for each size class, so that a small object never queues behind a large one.
+        // Small and large objects use separate locks, so that a small one never queues behind a large one.
         let lane = &self.fetch_lanes[(2 * bytes.len() + class as usize) % FETCH_LANES];
         let _lane = if is_fetched { Some(lane.lock().await) } else { None };
         let write = move |this: &Self, _: &Disk| {
@@ -390,15 +392,15 @@ impl ReplicaDirectory {
         if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
             return Err(self.refuse(needed_room));
         }
-        // Check now: a read of the new file clears its damage mark, possibly before its name is synced.
+        // Look up the damage mark first. Reading the new file clears it, even before the file is durable.
         let was_damaged = self.state.lock().damaged.contains(&object);
         let incoming = shared.map_or_else(|| self.disk.receive(bytes), Ok);
         let incoming = incoming.inspect_err(|error| self.note_failed_write(error)).map_err(failed)?;
         Ok(Some(PendingWrite { object, path, content, was_damaged, incoming }))
     }
 
-    /// Syncs and renames the pending writes, each step for all of them before the next. A write that fails is
-    /// replaced by its error. Returns the duration of the fastest sync. Blocks.
+    /// Syncs and renames the pending writes, finishing each step for all of them before the next step. A
+    /// write that fails is replaced by its error. Returns the duration of the fastest sync. Blocks.
     pub fn finish_writes(&self, writes: &mut [Result<Option<PendingWrite>>]) -> Duration {
         let mut for_each_write = |step: &mut dyn FnMut(&mut PendingWrite) -> io::Result<()>| {
             for write in &mut *writes {
@@ -482,7 +484,7 @@ impl ReplicaDirectory {
         Ok(found)
     }
 
-    /// Returns the objects' sizes, `None` if missing or damaged, and pins them against a running collection.
+    /// Returns the objects' sizes, `None` if missing or damaged. Pins them against garbage collection.
     pub async fn sizes(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<Vec<Option<u64>>> {
         let folder = folder.clone();
         self.on_disk(Small, move |this, _| this.sizes_blocking(&folder, names)).await
@@ -513,7 +515,7 @@ impl ReplicaDirectory {
     pub async fn delete(self: &Arc<Self>, folder: &Folder, names: Vec<String>) -> Result<()> {
         let folder = folder.clone();
         let pins = self.pins(&folder);
-        // Do not use the threads for large objects: a small save may wait for the lock that this holds.
+        // Use the threads for small objects, since small saves may wait for this deletion's lock.
         self.on_disk(Small, move |this, disk| {
             let path = folder.path();
             for name in names {
@@ -540,7 +542,7 @@ impl ReplicaDirectory {
         Ok(())
     }
 
-    /// Allows deletions in `folder`. Returns `None` while an earlier collection's deletion is still running.
+    /// Allows deletions in `folder`. Returns `None` while an earlier garbage collection is still deleting.
     pub fn begin_deleting(&self, folder: Folder) -> Option<DeletionGuard> {
         let collections = &mut self.state.lock().collections;
         collections.retain(|_, pins| pins.strong_count() > 0);

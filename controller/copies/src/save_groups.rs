@@ -17,13 +17,13 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-/// Saves wait and form a group only while this many jobs are running.
+/// Saves wait and form a group only while this many disk jobs are running.
 const JOBS_BEFORE_WAITING: usize = 2;
-/// The longest time that a group waits to start, so that a hung job blocks no later save.
+/// How long a group of saves waits for running disk jobs at most, so that a hung job cannot block it.
 const WAIT_MAX: Duration = Duration::from_millis(4);
 const GROUP_SAVES_MAX: usize = 8;
-/// Saves are grouped only if a sync was this fast within the last [`FAST_FOR`]. A job's syncs run in
-/// sequence, which saves CPU but costs time on a slow disk.
+/// Saves are grouped only if a sync was this fast within the last [`FAST_FOR`]. A group's syncs run one after
+/// another, which uses less CPU but takes longer on a slow disk.
 const FAST_SYNC: Duration = Duration::from_millis(1);
 const FAST_FOR: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,7 @@ type WaitingSave = (SmallSave, oneshot::Sender<Result<bool>>);
 
 pub(crate) struct SaveGroups {
     own: Arc<ReplicaDirectory>,
-    /// The newest group. Its channel is closed once its job has begun.
+    /// The newest group of saves. Its channel is closed once its disk job has begun.
     open: Mutex<Option<mpsc::Sender<WaitingSave>>>,
     running: Semaphore,
     fast_sync_at: Mutex<Option<Instant>>,
@@ -56,7 +56,7 @@ impl SaveGroups {
     pub async fn write_if_complete(self: &Arc<Self>, save: SmallSave) -> Result<bool> {
         let permit = self.running.try_acquire();
         let is_fast = self.fast_sync_at.lock().is_some_and(|at| at.elapsed() < FAST_FOR);
-        // Do not group a save whose folder is being collected: it may block, and would delay other keys.
+        // A save may block while its folder is garbage collected, so do not group it with other keys' saves.
         let shares = permit.is_err() && is_fast && !self.own.is_collecting(&save.folder);
         let (sender, written) = oneshot::channel();
         if shares {

@@ -21,7 +21,7 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MissingOn {
     All,
-    /// For optional objects: an earlier save, or an object that a drone would then upload again.
+    /// A majority suffices for optional objects: those of earlier saves, or those a drone can upload again.
     Majority,
 }
 
@@ -37,8 +37,8 @@ pub struct Found {
 /// A member, and a request to it that is sent when it is first polled.
 pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
 
-/// Returns the best copy that any replica has, and a damaged copy only if the object is otherwise missing.
-/// `lacking` is the number of further replicas that are known to lack it.
+/// Returns the best copy of an object that any replica has. A damaged copy is returned only if there is no
+/// other. `lacking` counts the replicas outside `attempts` that are known to lack the object.
 pub(crate) async fn search(
     attempts: Vec<Attempt<'_>>,
     lacking: usize,

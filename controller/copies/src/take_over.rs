@@ -24,13 +24,13 @@ use std::time::Duration;
 
 const OPENING_POLL: Duration = Duration::from_millis(500);
 const OPENING_POLLS_MAX: usize = 10;
-/// Limit on polls for a copied directory, which is measured before it opens. They take half an hour.
+/// Maximum polls (half an hour) while a controller measures a copied-in directory before opening it.
 const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
-/// Maximum number of keys that a plan lists.
+/// Maximum number of rolled back keys, and of checkpoint problems, that a take-over plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
 const SCAN_ROWS: usize = 256;
-/// How often recording a key's adopted save is proposed. It is refused if the voters changed meanwhile.
+/// Maximum attempts to record a key's adopted save. An attempt is refused if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,7 @@ pub(crate) struct TakeOver<'a> {
 
 struct Directories {
     reports: BTreeMap<u64, Report>,
-    /// Why the remaining members have no usable directory.
+    /// For each member that is not in `reports`, why it has no usable directory.
     problems: Vec<String>,
     /// The directories together may lack saves that were committed.
     are_too_few: bool,
@@ -68,7 +68,7 @@ struct KeyChoice {
     save: Option<Save>,
     /// The replicas that have confirmed the save.
     replicas: Vec<ReplicaId>,
-    /// A later save that the key's record or a directory knows of, but that is incomplete.
+    /// A save newer than the chosen one, which the key's record or a directory knows of but is incomplete.
     lost: Option<SaveId>,
     /// Problems with the key's checkpoints, for the operator.
     problems: Vec<String>,
@@ -106,7 +106,7 @@ impl TakeOver<'_> {
         }
         let choices = self.choose_all(&directories).await?;
         choices.iter().try_for_each(|choice| self.check_consent(choice))?;
-        // Consider the saves' epochs too, since an epoch's claim may have been only in the lost directories.
+        // Consider the saves' epochs too: an epoch's ownership claim may have been lost with its directories.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;
@@ -144,7 +144,7 @@ impl TakeOver<'_> {
             reports.values().filter_map(|it| Some((it.directory?, it.voters.clone()))).collect();
         let noted_epoch =
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
-        // Detect a later cluster's take-over, whose voters none of these directories has recorded.
+        // If a cluster has claimed a later epoch than any with recorded voters, its saves may be elsewhere.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
         Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
     }
@@ -254,7 +254,7 @@ impl TakeOver<'_> {
                 Ok(Some(_)) => continue,
                 Ok(None) => "no source has it".to_owned(),
                 Err(error @ TakeOverError::Failed(ReplicaError::Full(_))) => return Err(error),
-                // Only note the error: while a member is down, it may still have the checkpoint.
+                // Do not fail the take-over, since a member that is down may have the checkpoint.
                 Err(error) => error.to_string(),
             };
             if !is_temporary(&key.namespace, name, named) {
@@ -279,8 +279,8 @@ impl TakeOver<'_> {
         Ok(KeyChoice { key, save: None, replicas: Vec::new(), lost: known, problems })
     }
 
-    /// Returns the key's newest save before `id`, but none from before a deletion marker. Lists every
-    /// directory, since the majority that responds first may be the empty ones.
+    /// Returns the key's newest save before `id`, but none from before a deletion marker. Asks every voter,
+    /// since the first majority to respond might consist of voters with empty files directories.
     async fn save_before(&self, key: &KeyConfig, id: SaveId) -> Result<Option<SaveId>> {
         let voters = self.quorum.peers.raft.view().copies().map_err(failed)?.voters;
         let mut found = Vec::new();
@@ -297,12 +297,12 @@ impl TakeOver<'_> {
         Ok(saves_with(0).filter(|save| *save < id && Some(*save) >= deletion).max())
     }
 
-    /// Completes a save on a majority. Returns `None` if the directories together lack a part of it.
+    /// Copies a save until a majority has all of it. Returns `None` if some part is in no directory.
     async fn spread(&self, key: &KeyConfig, id: SaveId) -> Result<Option<Vec<ReplicaId>>> {
         loop {
             match self.quorum.complete(folder_of(key), id, Bytes::new()).await {
                 Ok(replicas) => return Ok(Some(replicas)),
-                // Keep retrying, since a large key takes longer than one request.
+                // Keep retrying, since copying a large save takes longer than one request's timeout.
                 Err(ReplicaError::Busy(why)) => {
                     let bytes: u64 =
                         self.survey.poll_reports().await?.into_values().flatten().map(|it| it.bytes).sum();

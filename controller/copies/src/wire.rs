@@ -151,7 +151,7 @@ pub(crate) struct Report {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Progress {
-    /// The replica has every save up to this log index, or a later one of the same key, except lost saves.
+    /// A log index. The replica has every save up to it, or a later save of the same key, except lost saves.
     pub complete: u64,
     pub lacking_keys: u64,
     pub lacking_bytes: u64,

@@ -31,7 +31,7 @@ pub fn random_hex() -> String {
     HEXLOWER.encode(&rand::random::<[u8; 32]>())
 }
 
-/// Derives the token with which a machine renews its certificate and leaves.
+/// Derives the token with which a machine renews its certificate or leaves the cluster.
 pub fn machine_token(seed: &str) -> String {
     derived(seed, "machine")
 }

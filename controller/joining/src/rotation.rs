@@ -63,7 +63,7 @@ impl AuthorityDir {
             RotationStep::Retire => RotationStep::Retire,
             _ if is_served && self.settings.domain == domain => return Ok(None),
             _ if is_served => RotationStep::Announce,
-            // Switch only to a next CA that can sign for these domains. Any other is replaced.
+            // Switch to the next CA only if it can sign for these domains. Otherwise it is replaced.
             RotationStep::Switch if next_of(ca).is_some_and(|next| try_signing(&next, &domains).is_ok()) => {
                 RotationStep::Switch
             }

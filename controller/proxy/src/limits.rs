@@ -36,7 +36,7 @@ const CONNECTIONS_MAX: u64 = 100_000;
 const IDLE_CONNECTIONS_MAX: u64 = 4_096;
 
 impl Limits {
-    /// Derives the limits from `open_files`. Each client connection needs a second one to its backend.
+    /// Derives the limits from `open_files`. Each client connection also needs a connection to its backend.
     pub fn new(open_files: u64) -> Self {
         let reserve = OPEN_FILES_RESERVE + OPEN_FILES_PER_WORKER * workers::count() as u64;
         let files = open_files.saturating_sub(reserve);

@@ -120,8 +120,8 @@ impl Server {
         self.proxy.certificates.iter().map(|it| it.file.certificates()).collect()
     }
 
-    /// Stops accepting, and drains open connections for up to [`Limits::stop`], then responses that wait for
-    /// a save. Stops draining when `hurry` completes.
+    /// Stops accepting. Waits up to [`Limits::stop`] for open connections, and then for responses that are
+    /// held until a save. Stops waiting when `hurry` completes.
     pub async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         self.proxy.wind_down.begin();
@@ -138,8 +138,8 @@ impl Server {
         self.end().await;
     }
 
-    /// Drains for a restart. The successor starts only afterwards, so new connections are served for as long
-    /// as possible. Each request gets at least [`Limits::stop`]; upgraded connections are not waited for.
+    /// Drains for a restart. The next proxy starts only afterwards, so this one serves new connections as
+    /// long as it can. Each request gets at least [`Limits::stop`]; upgraded connections are not waited for.
     pub async fn stop_for_restart(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         let proxy = &self.proxy;

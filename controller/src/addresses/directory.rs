@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// How long a drone's addresses stay listed after its last heartbeat. Joined machines stay listed.
 const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
-/// This limit and the next keep the address list below a drone's 2 MiB per message, even with only IPv6.
+/// This and the next limit keep the address list within a drone's 2 MiB per message, even with only IPv6.
 const MACHINES_MAX: usize = 30_000;
 const OF_PROXIES_MAX: usize = 8_000;
 /// The port on which proxies redirect to HTTPS.
@@ -22,7 +22,7 @@ const HTTP_PORT: u16 = 80;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AddressDirectory {
-    /// The machines' public addresses. Drones block private addresses anyway.
+    /// The machines' public addresses. Drones keep backends from reaching private addresses anyway.
     machines: BTreeSet<IpAddr>,
     proxies: BTreeSet<ProxyAddresses>,
     /// Whether the proxies also have [`HTTP_PORT`] open, because the cluster orders certificates.
@@ -57,8 +57,8 @@ impl AddressDirectory {
         Ok(Self { machines, proxies, serves_http: view.tls_settings()?.acme.is_some() })
     }
 
-    /// Returns the list for the drones of `cluster`. Other clusters' proxies may not connect to their
-    /// backends, and are reachable only at public addresses.
+    /// Returns the address list for the drones of `cluster`. Proxies of other clusters may not connect to
+    /// this cluster's backends, and the backends can reach those proxies only at public addresses.
     pub fn for_cluster(&self, cluster: &str) -> ClusterAddresses {
         let (own, others): (Vec<_>, Vec<_>) =
             self.proxies.iter().partition(|proxy| is_same_cluster(&proxy.cluster, cluster));

@@ -12,7 +12,7 @@ pub(super) struct FoundBackend {
     pub(super) backend: BackendRecord,
 }
 
-/// Reads linearizably, or returns `None` if the local state suggests that the connect will acquire the key.
+/// Reads the state linearizably. Returns `None` instead if the key looks free, so that it can be acquired.
 pub(super) async fn read_unless_free(
     app: &App,
     plan: &Plan,
@@ -23,7 +23,7 @@ pub(super) async fn read_unless_free(
         // If the batch's shared read has begun, joining it costs less than looking the key up twice.
         && !shared.is_some_and(SharedRead::has_begun)
         && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
-        // While failed starts delay the key, read instead of proposing, so that retries cost no log entries.
+        // If the key is backing off after failed starts, only read, so that retries add no log entries.
         && local.view.backoff_refusal(&plan.key, local.now_ms)?.is_none();
     if is_free { Ok(None) } else { shared_read::read(app, shared).await.map(Some) }
 }

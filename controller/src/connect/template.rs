@@ -13,13 +13,13 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{TemplateReads, TemplateRecord};
 
-/// Longest `auth` of a key URL, in bytes of JSON: its token becomes a cookie.
+/// Longest `auth` of a key URL, in bytes of JSON. It is small because the URL's token must fit in a cookie.
 const AUTH_BYTES_MAX: usize = 2048;
 
 #[derive(Debug)]
 pub(super) struct PlannedTemplate {
     pub(super) name: String,
-    /// The template as last read, with the domain for new key URLs. `apply` rereads the template.
+    /// The template as last read, with the domain for new key URLs. The state machine reads it again.
     pub(super) record: TemplateRecord,
 }
 
@@ -66,7 +66,7 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            // A token older than its template is void, and a read can see a template newer than `index`.
+            // The template may be newer than `index`, and a token issued before its template would be void.
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);

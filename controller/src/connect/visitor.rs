@@ -1,4 +1,4 @@
-//! A connect's end user and token. The backend gets the user's data unchanged, or the connect fails.
+//! A connect's end user and token. The connect fails if the user's data cannot reach the backend unchanged.
 
 use super::{AsOf, is_deeper};
 use crate::error::Failure;
@@ -11,7 +11,7 @@ use holdfast_state::backends::CONNECTION_TOKEN_VALID_MS;
 use holdfast_state::entry::Holder;
 use serde_json::{Map, Value};
 
-/// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds some.
+/// Deepest nesting of `auth`. JSON readers stop at 127 levels, and the message to a proxy adds a few levels.
 const AUTH_DEPTH_MAX: usize = 100;
 
 /// The user data and options that go into a connection token.
@@ -30,7 +30,6 @@ pub(super) struct Issued {
     pub(super) expires_at_ms: Option<u64>,
 }
 
-/// Validates a user name for a token.
 pub fn check_user(user: &str) -> Result<(), Failure> {
     check_text("user", user, USER_BYTES_MAX)?;
     if user.trim() != user {
@@ -95,7 +94,7 @@ impl Visitor {
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            // A token older than its backend has no route, and a read can see a backend newer than `index`.
+            // The backend may be newer than `index`, and a token older than its backend is not routed.
             issued_index: index.max(holder.token),
         };
         let token = connection_token::issue(key, &payload)

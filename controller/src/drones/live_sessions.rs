@@ -16,11 +16,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
 
-/// How long a drone may take to answer a ping before another one gets its name.
+/// How long a connected drone has to answer a ping before a new drone may take over its name.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a drone's new session waits for the end of its old one.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
-/// Capacity of a session's request queue.
 const REQUESTS_MAX: usize = 16;
 
 /// A liveness probe, which is completed when the drone next sends anything.
@@ -39,7 +38,7 @@ pub enum WantedText {
 #[derive(Debug)]
 pub struct LogsWanted {
     pub text: WantedText,
-    /// Number of most recent lines to send.
+    /// Number of most recent log lines to send.
     pub tail: usize,
     pub to: mpsc::Sender<LogLines>,
 }
@@ -66,7 +65,7 @@ enum Incoming {
 pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Incoming>>>>);
 
 impl LiveSessions {
-    /// Registers a session until the result is dropped.
+    /// Registers a session until the returned value is dropped.
     pub fn enter(&self, session: &str) -> LiveSession {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         self.0.lock().insert(session.to_owned(), sender);
@@ -106,7 +105,7 @@ impl LiveSessions {
         sender.send(Incoming::Other(Box::new(job))).await.ok()
     }
 
-    /// Ends the session if it is here, and waits briefly until its drone's last messages are recorded.
+    /// Ends the session if this controller has it, and waits briefly until its last messages are recorded.
     pub async fn end(&self, session: &str) {
         let Some(sender) = self.0.lock().get(session).cloned() else { return };
         let _ = sender.try_send(Incoming::Other(Box::new(SessionRequest::End)));
@@ -145,7 +144,7 @@ impl LiveSession {
                 self.unanswered.push(probe);
                 SessionRequest::Ping
             }
-            // Unreachable: the sender is removed only when `self` is dropped.
+            // Unreachable: the channel's sender is removed only when `self` is dropped.
             None => std::future::pending().await,
         }
     }

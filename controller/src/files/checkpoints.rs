@@ -15,7 +15,7 @@ pub fn is_admin(caller: &Caller) -> bool {
     caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
 }
 
-/// Refuses a `connect` token unless it may use this template, whose current version must allow checkpoints.
+/// Refuses a non-admin caller unless it may use `template` and the current version allows checkpoints.
 pub fn check_template<R: ReadState>(
     view: &View<R>,
     caller: &Caller,
@@ -35,7 +35,7 @@ pub fn check_template<R: ReadState>(
     Err(Failure::new(ApiErrorKind::Forbidden, why))
 }
 
-/// Runs [`check_template`] on the template that last used the key's files, which the caller cannot choose.
+/// Runs [`check_template`] on the template that last used the key's files, so the caller cannot pick one.
 pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
     if is_admin(caller) {
         return Ok(());
@@ -51,7 +51,6 @@ pub async fn record_of(app: &App, key: &KeyConfig) -> Result<FilesRecord, Failur
     record.ok_or_else(|| Failure::not_found("the key has no files"))
 }
 
-/// Proposes a checkpoint `action`, and returns the updated record.
 pub async fn propose(
     app: &App,
     key: &KeyConfig,

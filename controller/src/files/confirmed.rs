@@ -12,11 +12,12 @@ use holdfast_state::files::{
 use holdfast_state::log::Command;
 use std::time::Duration;
 
-/// Maximum attempts to have the voters confirm that they store a save, while they or their disks change.
+/// Maximum attempts to have the voters confirm a save. An attempt fails if they or their disks change.
 const ATTEMPTS_MAX: usize = 3;
 const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
-/// Proposes `command` once the replicas confirm any save in it. Fails with `NotFound` if none has all of it.
+/// Proposes `command` once the replicas confirm that they hold the save that it names, if any. Fails with
+/// `NotFound` if no replica has the whole save.
 pub async fn propose(app: &App, command: FilesCommand) -> Result<Answer, Failure> {
     let Some((key, save)) = unconfirmed(app, &command)? else {
         return app.propose(Command::Files(Box::new(command)), None).await;

@@ -14,7 +14,8 @@ use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum records of open files read by a health check or scrape, and of unsaved keys counted per drone.
+/// Maximum number of keys with open files that a health check or a metrics scrape reads. Also caps the count
+/// of keys with unsaved files on each drone.
 const COUNTED_MAX: usize = 50_000;
 /// Advice for a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
@@ -129,7 +130,6 @@ pub fn not_owned(store: &str) -> String {
     format!("this cluster does not own the store {store}; see `holdfast files take-over`")
 }
 
-/// Returns the message for a store that no drone has claimed yet.
 pub fn unclaimed_message(store: &str) -> String {
     format!(
         "no drone has opened the store {store} yet; try again, or see `holdfast cluster status` if this lasts"
@@ -158,7 +158,8 @@ pub fn why_unavailable<R: ReadState>(
     view.add_files_need(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
 }
 
-/// Calls `each` for keys whose files are on a drone that reports a problem, or is lost but not declared so.
+/// Calls `each` for the keys whose unsaved files have a save problem or are on a drone that is gone. Skips
+/// drones that an operator has declared lost.
 pub fn each_with_save_problem<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
@@ -187,7 +188,8 @@ pub fn needs_operator<R: ReadState>(
     Ok(record.save_problem.is_some() || why_unavailable(view, key, now_ms)?.is_some())
 }
 
-/// Counts the drone's unsaved keys that are not running. Lost files are excluded, so a drain skips them.
+/// Counts the drone's keys that have unsaved files and are not running. Excludes keys whose files are lost,
+/// so that a drain does not wait for them.
 pub fn unsaved_on<R: ReadState>(
     view: &View<R>,
     (id, drone): (i32, &DroneRecord),
@@ -228,7 +230,7 @@ pub fn store_drones<R: ReadState>(
 }
 
 /// Returns the data ids of the drones that may bring unsaved files after a take-over of `store`: all of its
-/// drones that are not declared lost. Leaves room for one more id within the limit.
+/// drones that are not declared lost. Stays one below the limit, so that the caller can add a drone.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_recent_drone(0, |_, drone| {

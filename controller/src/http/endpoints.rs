@@ -14,17 +14,17 @@ pub enum Users {
     All,
     /// Allows the roles `read` and `connect`. The handler enforces the token's namespace.
     Readers,
-    /// Allows `read`, and `connect` tokens without a namespace, since the data is cluster-wide.
+    /// Allows the role `read`, and `connect` if not limited to a namespace, since the data is cluster-wide.
     ReadersOfAll,
     /// Allows the role `connect`. The handler enforces the token's namespace.
     Connectors,
-    /// Allows the role `connect`. Requests are audited, and their tokens checked with the leader.
+    /// Allows the role `connect`. Each request is audited, and its access token is checked with the leader.
     AuditedConnectors,
-    /// Allows the roles `read`, `connect` and `lock`. The handler hides backends from `lock`.
+    /// Allows the roles `read`, `connect` and `lock`. The handler hides backends from the `lock` role.
     LockReaders,
     /// Allows the roles `connect` and `lock`. The handler enforces the token's namespace.
     Lockers,
-    /// Allows the roles `connect` and `lock`, and audits requests. `lock` cannot end a backend.
+    /// Allows the roles `connect` and `lock`, and audits requests. The `lock` role cannot end a backend.
     AuditedLockers,
     Drones,
     Proxies,

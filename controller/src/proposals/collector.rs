@@ -1,7 +1,7 @@
 //! Batches values from many sessions into few log entries.
 //!
-//! An entry's cost (a sync and a round of messages) hardly depends on its size, so each value states how long
-//! it can wait for others. While [`BUSY_ENTRIES`] are in flight, all wait at least [`COLLECT_MAX`].
+//! An entry's cost (a sync and a round of messages) hardly depends on its size, so each value says how long
+//! it can wait for others. While [`BUSY_ENTRIES`] are in flight, values wait at least [`COLLECT_MAX`].
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -10,23 +10,21 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Entries in flight at which the pipeline is full: one is syncing while the other is being sent.
+/// This many log entries in flight fill the pipeline: one is syncing while the other is being sent.
 const BUSY_ENTRIES: usize = 2;
-/// Longest wait for entries in flight before another is proposed anyway, so slow commits overlap more.
+/// How long a batch waits for the log entries in flight. It is then proposed anyway, so slow commits overlap.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
-/// Maximum items per entry, unless one value has more. Larger entries would delay later ones; smaller ones
-/// would need two rounds of Raft to renew a thousand backends by name.
+/// Maximum items per log entry, though a single queued value is never split. Larger entries would delay later
+/// ones; smaller ones would need two rounds of Raft to renew a thousand backends by name.
 pub const ITEMS_PER_ENTRY: usize = 1024;
-/// Capacity of a collector's queue.
 const QUEUE_MAX: usize = 16 * 1024;
 
 /// A collector's queue. It takes a value, its number of items, and how long it can wait.
 pub type Collector<T> = mpsc::Sender<(T, usize, Duration)>;
 
-/// The tracker that tasks are spawned on, and the token that cancels them.
 pub type Tasks<'a> = (&'a TaskTracker, &'a CancellationToken);
 
-/// Spawns a collector that calls `propose` for each batch. Applies backpressure at `entries_max` in flight.
+/// Spawns a collector that calls `propose` for each batch. It pauses while `entries_max` are in flight.
 pub fn start<T: Send + 'static, F: Future<Output = ()> + Send>(
     (tasks, stopping): Tasks<'_>,
     entries_max: usize,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// A verdict is cached for this multiple of its computing time, so that judging takes little CPU.
 const REUSE_FACTOR: u32 = 20;
-/// Longest time for which a verdict is cached. It may be shown for as long again during a refresh.
+/// Longest time that a verdict is fresh. During a refresh, it may be shown until it is twice this old.
 const REUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! The HTTP API: a folder for each feature, in which each route is described beside its handler.
 //!
-//! Every controller serves every path: reads from its own replica once that has caught up, writes by a proposal that
-//! the store takes to the leader. Only a few reads are [forwarded](crate::http::forwarding) as HTTP.
+//! Every controller serves every path. It reads from its own replica once that has caught up, and writes by a
+//! proposal to the leader. Only a few reads are [forwarded](crate::http::forwarding) as HTTP.
 
 mod access;
 mod backends;
@@ -114,7 +114,6 @@ fn routes() -> impl Iterator<Item = Route> {
     sections().into_iter().flat_map(|(_, routes)| routes)
 }
 
-/// Lists each endpoint's method, path and allowed roles.
 pub fn endpoint_roles() -> Vec<(Method, &'static str, Vec<AccessRole>)> {
     let (_, endpoints) = router_of(routes());
     endpoints

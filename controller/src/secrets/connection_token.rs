@@ -29,7 +29,7 @@ pub(super) const KEY_URL: u8 = 3;
 const NONCE_BYTES: usize = 24;
 /// Prefix of static tokens, as in Plane. No other token can begin with it.
 const STATIC_PREFIX: &str = "s.";
-/// Maximum size of a connect's `auth` as JSON. It is part of every URL.
+/// Maximum size of a connect's `auth` as JSON. It is small, since `auth` is carried in every URL's token.
 pub const AUTH_BYTES_MAX: usize = 4096;
 pub const TOKEN_BYTES_MAX: usize = 8192;
 
@@ -60,7 +60,7 @@ pub struct Payload {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Token {
     Issued(Payload),
-    /// Claims to be this backend's static token. Verify it with [`is_same`].
+    /// A token that claims to be this backend's static token. Verify it with [`is_same`].
     Static {
         backend_id: String,
     },
@@ -102,7 +102,7 @@ pub(super) fn unseal(secret: &[u8; 32], kind: u8, sealed: &str) -> Option<Vec<u8
         .ok()
 }
 
-/// Encrypts a listing's cursor, which may be the id of another client's backend.
+/// Encrypts a listing's cursor, because it may reveal the id of another client's backend.
 pub fn seal_position(secret: &[u8; 32], position: &str) -> Result<String, NotIssued> {
     seal(secret, POSITION, position.as_bytes())
 }

@@ -44,7 +44,7 @@ pub struct TlsFlags {
 #[derive(Debug, Clone, Default)]
 pub struct Tls {
     pub api: Option<ServerTls>,
-    /// Like `api`, but without client certificates. Set only with `--client-ca`.
+    /// The API's TLS settings, but without asking for client certificates. Set only with `--client-ca`.
     without_client_ca: Option<ServerTls>,
     pub peers: Option<PeerTls>,
 }

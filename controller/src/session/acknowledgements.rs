@@ -59,6 +59,6 @@ pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let app = drone.app.clone();
     let session = drone.session.clone();
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
-    // Do not retry: if the entry is lost, missing heartbeats have the same effect.
+    // Do not retry: if the entry is lost, the missing heartbeats also show that the drone is gone.
     async move { drop(app.proposals.batcher.propose_once(command, Urgency::Now).await) }
 }

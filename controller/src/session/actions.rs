@@ -54,7 +54,7 @@ impl Actions {
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        // Check for a newer session only if nothing is due, since only the newest session has due actions.
+        // A due action proves that this is the newest session. Otherwise, check whether it was replaced.
         if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
             return Err(End::replaced());
         }
@@ -70,7 +70,7 @@ impl Actions {
         Ok(())
     }
 
-    /// Resends unacknowledged actions, except those that are or recently were still in transit.
+    /// Resends unacknowledged actions, except those that are still in transit or were until recently.
     pub fn send_again(&mut self, drone: &mut Drone) -> Result<(), End> {
         let local = drone.app.store.local();
         let mut due = self.tracker.again(Instant::now(), room(drone), |after, limit| {
@@ -90,8 +90,8 @@ impl Actions {
         self.unheld.extend(backend_ids.into_iter().take(room));
     }
 
-    /// Orders the drone to kill backends that hold no key. These actions are neither stored nor resent, since
-    /// the drone's next renewal, list or report of such a backend queues it again.
+    /// Orders the drone to kill backends that hold no key. These orders are neither stored nor resent, since
+    /// a new one is queued whenever the drone renews, lists or reports such a backend.
     pub fn send_keyless_kills(&mut self, drone: &mut Drone) -> Result<(), End> {
         while !drone.outbox.is_busy() {
             let Some(backend_id) = self.unheld.pop_front() else { break };
@@ -130,7 +130,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // Leave the action to a resend pass, since waiting for room would delay smaller actions behind it.
+        // The outbox is full. Leave the action to be resent later, since waiting would delay smaller ones.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -246,7 +246,7 @@ impl Tracker {
         Ok(due)
     }
 
-    /// Forgets sent actions within the range of `page` that are missing from it, and so are not due.
+    /// Forgets the sent actions that this page of due actions would contain if they were still due.
     fn forget_all_but(&mut self, page: &[DueAction], page_end: Option<At>) {
         let after = self.resend_after;
         let kept: BTreeSet<At> = page.iter().map(|a| (a.index, a.sub)).collect();
@@ -257,8 +257,8 @@ impl Tracker {
     }
 }
 
-/// Returns true if `action` may be resent on this session. Plane's drone may start a backend for every spawn,
-/// so resending one needs a log entry (`drones/registration.rs` in `holdfast-state`).
+/// Returns true if `action` may be resent on this session. Plane's drone may start a backend for every spawn
+/// it gets, so resending a spawn needs a log entry (`drones/registration.rs` in `holdfast-state`).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
         || planted(Bug::PlaneSpawnResentUnrecorded)
@@ -270,7 +270,8 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
-    // Let the drone end a backend that it never started. Plane's drones cannot prove that they did not.
+    // Let a Holdfast drone report a backend as terminated if it never started it. A Plane drone cannot prove
+    // that it never started a backend.
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();
@@ -292,7 +293,7 @@ pub fn message(
                 proxy_secret,
                 visitor_origins,
                 provenance,
-                // An idle limit cannot be added later, so the drone need not report activity without one.
+                // A backend never gets an idle limit later, so without one its activity need not be reported.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()
             };

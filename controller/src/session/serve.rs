@@ -13,7 +13,7 @@ use tracing::field::Empty;
 pub async fn serve(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, socket: WebSocket) {
     // Use an error-level span, so that log lines of every level name the drone.
     let span = tracing::error_span!("drone", cluster = origin.cluster, name = Empty, drone_id = Empty);
-    // Track the session, so that shutdown waits until its drone is sent to another controller.
+    // Track the session, so that shutdown waits until the drone has been told to use another controller.
     let tasks = app.tasks.clone();
     let served = async {
         let mut connection = Connection::open(&app.tasks, socket);

@@ -71,8 +71,8 @@ async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receive
                 next = queue.try_recv().ok();
             }
         }
-        // Try the flush without a waker first. tungstenite also wakes a flush's last waker for incoming
-        // frames, which would needlessly wake another thread.
+        // Try the flush without a waker first. tungstenite keeps a flush's waker and also wakes it for
+        // incoming frames, which would needlessly wake another thread.
         let flushed = match sink.flush().now_or_never() {
             Some(flushed) => flushed,
             None => sink.flush().await,

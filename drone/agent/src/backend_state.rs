@@ -36,12 +36,11 @@ pub struct Desired {
     pub expiry_ms: u64,
     /// The backend has passed its readiness check.
     pub ready: bool,
-    /// Counts termination requests, so that each is resent to the guard, which may have missed the last.
+    /// Counts termination requests, so that a repeat also reaches the guard, which may have missed the first.
     pub deliveries: u64,
 }
 
 impl Desired {
-    /// Converts this state to an update for the backend's guard.
     pub fn update(&self, clock: DroneClock) -> Update {
         Update {
             soft_boot_ms: clock.to_boot_ms(self.deadlines.soft_terminate_at),
@@ -65,7 +64,6 @@ pub enum Observation {
     Starting,
     /// The backend is running but not ready yet.
     Started,
-    /// The backend has passed its readiness check.
     Ready,
     /// The backend did not become ready in time. The text describes the failed check.
     StartupTimeout(String),
@@ -77,7 +75,7 @@ pub enum Observation {
     Failed(String),
     /// The backend must be terminated because of this problem, which a new backend of its key will not have.
     Obsolete(String),
-    /// The backend's files are too large. It gets no grace period, in which it would keep writing.
+    /// The backend's files are too large. It is killed without a grace period, since it would keep writing.
     OutOfRoom(String),
     /// The guard has begun a soft termination at the soft deadline.
     SoftDeadline,
@@ -116,7 +114,7 @@ impl From<Left> for Observation {
     }
 }
 
-/// Whether processes may remain after all that could be found of a backend were killed.
+/// Whether any of a backend's processes may remain, after all those that could be found were killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Left {
     /// The backend is certainly gone.
@@ -126,7 +124,7 @@ pub enum Left {
 }
 
 impl Observation {
-    /// Converts a guard's report. `Report::Gone` is ignored: the runtime reports it once the guard is done.
+    /// Converts a guard's report. Ignores `Report::Gone`, which the runtime reports once the guard is done.
     pub fn of(report: &Report) -> Option<Self> {
         match report {
             Report::Contained { .. } | Report::Grouped { .. } | Report::Uncontained { .. } | Report::Gone => {
@@ -232,7 +230,7 @@ impl Lifecycle {
             Observation::SoftDeadline if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::KeyExpired);
             }
-            // Assume an external request, since without an end note the original reason is lost.
+            // Unless the termination's reason was recorded on disk, it is lost. Assume an external request.
             Observation::EndAsked if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::External);
             }
@@ -270,7 +268,7 @@ impl Lifecycle {
         changes
     }
 
-    /// Returns the failure message, including the warning about the command if that may be the cause.
+    /// Returns the failure message, with any warning that the command looks wrong if that may be the cause.
     fn explanation(&self) -> Option<String> {
         let warning = self.warning.as_ref().filter(|_| self.status_alive < BackendStatus::Ready);
         match (warning, self.end_reason().or(self.failure), &self.problem) {
@@ -287,7 +285,7 @@ impl Lifecycle {
         self.problem = Some(problem);
     }
 
-    /// Records why the backend is about to be terminated. Returns false if it is already ending or ended.
+    /// Records why the backend is about to be terminated. Returns false if it is already ending or has ended.
     pub fn blame(&mut self, problem: String) -> bool {
         let is_cause = self.end.is_none() && !self.exited && self.failure.is_none();
         if is_cause {

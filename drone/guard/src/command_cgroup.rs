@@ -47,7 +47,7 @@ impl ControlGroup {
         let killable = File::options().write(true).open(group.dir.join("cgroup.kill"));
         let usable =
             killable.and_then(|_| fs::read_to_string(group.dir.join("cgroup.type"))).and_then(|kind| {
-                // A cgroup below a threaded one, such as a backend's, could not be entered.
+                // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
                 if kind.trim() == "domain" {
                     Ok(())
                 } else {
@@ -96,16 +96,17 @@ impl ControlGroup {
         // SAFETY: the closure makes only async-signal-safe calls, and installs no handler.
         unsafe {
             shell.pre_exec(|| {
-                // Ignore all signals: a service manager signals every process, and a shell may unblock them.
+                // Make the watchdog shell survive the signals that a service manager sends to every process.
+                // Ignore them instead of blocking them, since a shell may unblock them.
                 for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_IGN);
                 }
                 Ok(setsid().map(drop)?)
             });
         }
-        // The guard kills and reaps the shell like any other child, once the group is empty.
+        // The guard kills and reaps this shell like any other child, once the cgroup is empty.
         shell.spawn()?;
-        // Only the exit of this process may close the pipe. The command's exec closes its copy.
+        // The shell acts when this pipe closes, so leak it. The command's copy is closed by its exec.
         std::mem::forget(kept_open);
         Ok(())
     }
@@ -125,13 +126,13 @@ impl ControlGroup {
         Ok(events.is_none_or(|events| events.lines().any(|line| line == "populated 0")))
     }
 
-    /// Sends SIGTERM to every process in the group.
+    /// Sends SIGTERM to every process in the cgroup.
     pub(crate) fn term(&self) -> io::Result<()> {
         let look = || {
             let mut members = Vec::new();
             for dir in subtree(&self.dir) {
                 let pids = match fs::read_to_string(dir.join("cgroup.procs")) {
-                    // The child cgroup was removed, or is threaded, so that its parent lists its processes.
+                    // Skip a removed child cgroup, or a threaded one, whose parent lists its processes.
                     Err(_) if dir != self.dir => continue,
                     pids => pids?,
                 };
@@ -171,7 +172,7 @@ pub(crate) fn remove_subtree(top: &Path) {
     }
 }
 
-/// Moves this process into the group. Async-signal-safe.
+/// Moves this process into the cgroup. Async-signal-safe.
 pub(crate) fn enter(entrance: &File) -> io::Result<()> {
     // SAFETY: the descriptor is open and the buffer is valid. "0" means the writing process.
     let written = unsafe { libc::write(entrance.as_raw_fd(), c"0".as_ptr().cast(), 1) };

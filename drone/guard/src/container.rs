@@ -44,9 +44,9 @@ use serde::Deserialize;
 use std::io;
 use std::os::fd::AsRawFd;
 
-/// The timeout of the engine's start request.
+/// The timeout of the request that asks the engine to start the container.
 const START_MS_MAX: i64 = 60_000;
-/// Timeout for any other request to the engine, after which it is retried.
+/// The timeout of engine requests other than the start. They are retried after it.
 const CALL_MS_MAX: i64 = 2_000;
 const CALL_INTERVAL_MS: i64 = 100;
 /// How long the engine may report a container as running while its init is not visible here.
@@ -93,7 +93,7 @@ pub(super) fn guard(
         Err(e) => guard.discard(Cause::Error, &format!("no watchdog for its deadline: {e}")),
     }
     loop {
-        // Read the clock before the updates, so that renewals that arrived during a pause count.
+        // Read the clock before the updates, so that renewals sent while this process was paused still count.
         let now = boot_ms();
         guard.take_updates(input);
         guard.go_on(now);
@@ -144,9 +144,9 @@ impl PolledHunt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Request {
     Inspect,
-    /// Has the engine send SIGTERM, if the guard lacks the permission to send it.
+    /// Asks the engine to send SIGTERM. Used if the guard lacks the permission to send it.
     Term,
-    /// Has the engine send SIGKILL, for which it also thaws a paused container.
+    /// Asks the engine to send SIGKILL. The engine also thaws a paused container for that.
     Kill,
     ExitCode,
     Remove,
@@ -243,7 +243,7 @@ impl ContainerGuard {
         format!("/containers/{}{what}", self.target.id)
     }
 
-    /// Gives up the start, and ensures that the container does not run, whatever the engine still does.
+    /// Gives up starting the container, and ensures that it does not run even if the engine starts it late.
     fn discard(&mut self, cause: Cause, problem: &str) {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late: cause == Cause::Late, problem: problem.to_owned() });
@@ -269,7 +269,7 @@ impl ContainerGuard {
             }
             Phase::Starting { .. } | Phase::Over => {}
             Phase::Started { looks, .. } => {
-                // Kill by scanning, so that the deadline holds even if the engine is silent.
+                // Find and kill the processes directly, so that the deadline holds even if the engine hangs.
                 if self.killing && looks.look(&self.remains, now) {
                     self.seen |= self.remains.were_seen();
                     self.phase = if self.seen || !self.engine_says_running {
@@ -290,7 +290,7 @@ impl ContainerGuard {
                     self.request_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
-                    // Kill the other processes too: the kernel does so only once init gets CPU time.
+                    // Kill the other processes too. The kernel does so only once init gets CPU time.
                     self.others.look(&self.remains, now);
                 }
             }
@@ -324,7 +324,7 @@ impl ContainerGuard {
                 return self
                     .discard(Cause::Late, "its deadline or its end came before the engine had started it");
             }
-            // The init is not known yet, so kill the container. It has only just started.
+            // The container has only just started and its init is not known yet, so kill it outright.
             Phase::Started { .. } => return self.kill_now(),
             Phase::Running(init) => {
                 // Signal every process: a shell as init ignores SIGTERM and does not forward it.
@@ -332,7 +332,7 @@ impl ContainerGuard {
                     log_line(&format!("cannot scan for the processes to terminate: {e}"));
                 }
                 // `docker-init` would forward a second SIGTERM, which makes many programs skip their
-                // clean-up. It gets signal 0, which only checks the permission to signal it.
+                // clean-up. Send it signal 0 instead, which only checks the permission to signal it.
                 let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("cannot signal init, so the engine sends SIGTERM: {e}"));
@@ -359,11 +359,11 @@ impl ContainerGuard {
     }
 
     fn kill_now(&mut self) {
-        // Drop the pending request to the engine, even if it is a kill.
+        // Drop any pending engine request, even an earlier kill, so that a new kill can be sent at once.
         self.pending = None;
         self.request_at = i64::MIN;
         if let Phase::Running(init) = &self.phase {
-            // Kill directly. The engine handles a container that is paused, or that we may not signal.
+            // Kill directly. If the container is paused or this is not permitted, the engine kills it later.
             let _ = init.signal(libc::SIGKILL);
         }
         if !std::mem::replace(&mut self.killing, true) {
@@ -404,7 +404,7 @@ impl ContainerGuard {
             match call.advance() {
                 Ok(None) => {}
                 Ok(Some(response)) => self.on_start_response(&response),
-                // The engine may have started the container, or may still do so.
+                // The request broke off, so the engine may have started the container, or may still do so.
                 Err(e) => self.discard(Cause::Error, &e.to_string()),
             }
         }
@@ -421,7 +421,7 @@ impl ContainerGuard {
         }
     }
 
-    /// Schedules a retry. The container's init can also be found without the engine.
+    /// Schedules a retry of a failed engine request. Meanwhile, looks for the container's init directly.
     fn on_request_failure(&mut self, problem: &str) {
         log_line(problem);
         self.pending = None;
@@ -471,7 +471,7 @@ impl ContainerGuard {
             }
             Request::ExitCode => match serde_json::from_slice::<Waited>(&response.body) {
                 Ok(waited) if response.is_success() => self.exited(Some(waited.status_code)),
-                // The container may have been removed.
+                // The exit code is unknown, perhaps because the container was removed.
                 _ => self.exited(None),
             },
         }
@@ -549,7 +549,7 @@ impl ContainerGuard {
         Ok(())
     }
 
-    /// Applies updates, and gives up a start in flight if its deadline has passed.
+    /// Applies the drone's updates, and gives up starting the container if the deadline for that has passed.
     fn hold_deadline(&mut self, input: &mut Input) {
         let now = boot_ms();
         self.take_updates(input);

@@ -24,8 +24,8 @@ impl Init {
         Ok(belongs(container, pid)?.then_some(Self { pid, handle }))
     }
 
-    /// Finds the container's init by scanning all processes. Returns `None` if the runtime has started
-    /// several, as gVisor does, since the wrong one's exit would be mistaken for the container's.
+    /// Finds the container's init by scanning all processes. Returns `None` if there are several candidates,
+    /// as with gVisor, since the wrong one's exit would be mistaken for the container's.
     pub fn find(container: &str) -> io::Result<Option<Self>> {
         match roots(container)?[..] {
             [pid] if is_first_in_namespace(pid)? => Self::open(container, pid),
@@ -51,7 +51,7 @@ pub fn kill_all(container: &str) -> io::Result<usize> {
         let Some(handle) = processes::handle(pid)? else { continue };
         if belongs(container, pid)? {
             found += 1;
-            // Ignore `EPERM`: the process still counts, and the caller asks the engine to kill it.
+            // Ignore `EPERM`: the process still counts as found, and the caller asks the engine to kill it.
             let _ = processes::signal(&handle, libc::SIGKILL);
         }
     }
@@ -96,7 +96,7 @@ pub fn members(container: &str) -> io::Result<Vec<i32>> {
     Ok(members)
 }
 
-/// Returns the processes that the runtime has started: members whose parents are outside the container.
+/// Returns the processes that the runtime started in the container: those whose parents are outside it.
 fn roots(container: &str) -> io::Result<Vec<i32>> {
     let members: HashSet<i32> = members(container)?.into_iter().collect();
     let mut roots = Vec::new();

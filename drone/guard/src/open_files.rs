@@ -11,7 +11,7 @@ pub const BACKENDS_MAX: u64 = 20_000;
 const FILES_PER_BACKEND: u64 = 8 + 1 + SOCKET_CONNECTIONS_OWN as u64 + 1;
 /// The connections to `HOLDFAST_SOCKET` that every backend is guaranteed.
 pub const SOCKET_CONNECTIONS_OWN: usize = 3;
-/// Further socket connections, shared by all backends. They count towards `FILES_RESERVED`.
+/// Further connections to `HOLDFAST_SOCKET`, shared by all backends. They count towards `FILES_RESERVED`.
 pub const SOCKET_CONNECTIONS_SHARED: usize = 256;
 /// The drone's descriptors that do not belong to one backend.
 const FILES_RESERVED: u64 = 1_024;

@@ -20,7 +20,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// True if the soft deadline has passed. Otherwise the drone asked for the end, and keeps renewing.
+        /// True if the soft deadline has passed. Otherwise the drone asked for the end, and renews the key.
         by_deadline: bool,
     },
     Killing {
@@ -46,7 +46,7 @@ impl Timeline {
         timeline
     }
 
-    /// Applies a drone's update. Deadlines only grow, and only before the soft one has passed.
+    /// Applies a drone's update. Deadlines can only be extended, and only until the soft deadline has passed.
     pub fn update(&mut self, update: Update) {
         let is_frozen = planted(Bug::GraceIgnoresRenewals) && self.is_ending_softly();
         if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) && !is_frozen {

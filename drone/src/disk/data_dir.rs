@@ -3,19 +3,19 @@
 //! ```text
 //!   DIR/lock                           held by the running drone
 //!   DIR/cluster_id                     the cluster whose keys the backends here hold
-//!   DIR/settings                       what a reload compares the next drone's settings with, see `last_settings.rs`
+//!   DIR/settings                       the running drone's settings, see `last_settings.rs`
 //!   DIR/files/                         with `--files-store`: the copies of keys' files, see `files/copies.rs`
 //!   DIR/images/<id>                    with `--prune-after`: modified when a container last had that image
 //!   DIR/output/                        the last week's output by key, see `output_archive`
-//!   DIR/backends/<id>/unarchived       empty; there until its output is in that archive
-//!   DIR/backends/<id>/output.log       what the backend wrote last
-//!   DIR/backends/<id>/output.log.1     what it wrote before that
-//!   DIR/backends/<id>/guard.log        what its guard noted
+//!   DIR/backends/<id>/unarchived       empty; exists until the backend's output is in `DIR/output/`
+//!   DIR/backends/<id>/output.log       the backend's latest output
+//!   DIR/backends/<id>/output.log.1     its earlier output
+//!   DIR/backends/<id>/guard.log        its guard's log
 //!   DIR/backends/<id>/work             the backend's own directory: empty at its start, and all that it sees of DIR but `api`; removed
 //!                                      once its end is acknowledged
-//!   DIR/backends/<id>/journal          see `holdfast_agent`; as long as its end is not acknowledged
-//!   DIR/backends/<id>/journal.finished the journal after that, from which a later drone learns which port has to rest
-//!   DIR/backends/<id>/end              an end that was asked for, as long as the journal is there
+//!   DIR/backends/<id>/journal          see `holdfast_agent`; exists until the backend's end is acknowledged
+//!   DIR/backends/<id>/journal.finished the journal after that, so a later drone does not reuse the port early
+//!   DIR/backends/<id>/end              a request to terminate it; kept as long as the journal
 //!   DIR/backends/<id>/container        the id of its container, written before its guard is started
 //!   DIR/backends/<id>/init             when the init of its PID namespace was started, and in which time namespace
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
@@ -161,7 +161,6 @@ pub(crate) fn read_cluster_id(data_dir: &Path) -> Result<Option<String>, DataDir
 pub struct BackendsDir {
     path: PathBuf,
     output_bytes_max: u64,
-    /// Held while [`Self::tidy`] runs.
     tidying: Arc<Mutex<()>>,
     pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
 }
@@ -265,7 +264,7 @@ impl BackendsDir {
             } else {
                 finished.push((changed, paths.dir.clone()));
             }
-            // Rank unarchived output with that of running backends, so that a noisy one cannot evict it.
+            // Treat unarchived output like a running backend's, so that a noisy backend cannot evict it.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
                 match fs::metadata(&path) {
@@ -277,7 +276,7 @@ impl BackendsDir {
                 }
             }
         }
-        // Trim the output first, since removing directories is slow.
+        // Free space by trimming the backends' output files first, since removing directories is slow.
         for file in surplus_output(outputs, self.output_bytes_max) {
             let older = if file.is_current { older(&file.path) } else { file.path.clone() };
             let done =
@@ -301,7 +300,7 @@ impl BackendsDir {
     }
 }
 
-/// Returns true if `dir` has neither a guard nor a journal. On an error, it may still be in use.
+/// Returns true if a backend's `dir` has neither a guard nor a journal. On an error, it may still be in use.
 pub(crate) fn is_over(dir: &Path) -> io::Result<bool> {
     Ok(!has_guard(&dir.join(GUARD_LOG)) && !dir.join(JOURNAL).try_exists()?)
 }

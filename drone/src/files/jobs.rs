@@ -1,4 +1,4 @@
-//! Runs the controllers' jobs on keys' files. Drones run them because only they have the store's credentials.
+//! Runs the controllers' jobs on keys' files, since only drones have the store's credentials.
 
 use super::closer::close_now;
 use super::code::evict_code;
@@ -39,7 +39,7 @@ impl FilesKeeper {
     pub async fn save_after_start(self: Arc<Self>, key: KeyConfig, token: u64) {
         let slot = self.slot(&key);
         if slot.tasks.lock().saver.as_ref().is_some_and(|it| it.token == token && it.has_left_complete_save) {
-            // Ignore failure: the saver reports it, and the key should serve rather than wait for its store.
+            // Ignore a failed save: the saver reports it, and the key should not wait for its store.
             let _ = timeout(SAVE_AFTER_START_MAX, save_running(&self, &key, token)).await;
         }
     }
@@ -188,7 +188,7 @@ async fn history(
     if !inherited.is_empty() {
         saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
     }
-    // Skip checkpoints older than a deletion, which a record restored from a backup may still list.
+    // Skip checkpoints from before the files' deletion. A record restored from a backup may still list them.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
     saves.sort_by_key(|save| Reverse(save.id));

@@ -19,7 +19,7 @@ const IDLE_POLL: Duration = Duration::from_secs(2);
 /// Minimum intervals between eviction attempts, and between updates of the announced free space.
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Limit on concurrent measurements of directories, for size limits and separately for a filling disk.
+/// Limit on directories measured at once, for size limits and again for finding what fills the disk.
 const MEASURES_MAX: usize = 8;
 /// Cooldown before a key that filled the disk may restart, unless space has been freed.
 const DISK_FULL_COOLDOWN: Duration = Duration::from_secs(20);
@@ -40,7 +40,8 @@ impl FilesKeeper {
         blocking(move || copies.space()).await
     }
 
-    /// Returns the evictable working copies: none if the store is not ours, as it may have been emptied.
+    /// Returns the working copies that can be evicted because the store has their content. Returns none if
+    /// this cluster no longer owns the store, since the store may then have been emptied.
     fn caches(&self) -> Vec<Arc<KeySlot>> {
         let are_caches = !self.health.is_disowned();
         self.slots_where(|copy| are_caches && copy.may_be_evicted())
@@ -53,7 +54,7 @@ impl FilesKeeper {
             .fold(Usage::default(), Usage::plus)
     }
 
-    /// Evicts the least recently used caches until `more` fits. Returns whether the disk was short of room.
+    /// Evicts the least recently used caches until `more` fits. Returns whether the disk was short of space.
     pub(super) async fn make_room(&self, more: Usage) -> io::Result<bool> {
         if !self.space().await?.is_short(more) {
             return Ok(false);
@@ -83,7 +84,7 @@ impl FilesKeeper {
             let mut space = self.space().await?;
             let mut room = space.download_room(Usage::default());
             if wanted.exceeds(room) {
-                // Purge first, since discarded copies may still take up space.
+                // Delete the discarded working copies first, since they may still take up space.
                 let copies = Arc::clone(&self.copies);
                 let _ = blocking(move || copies.purge()).await;
                 space = self.space().await?;
@@ -113,8 +114,8 @@ impl FilesKeeper {
         }
     }
 
-    /// Refuses to restart a key that filled the disk, until its working copy is saved and evicted. A key that
-    /// cannot be saved is only delayed, since it needs a backend to clean up.
+    /// Refuses to restart a key that filled the disk, until its working copy is saved and evicted. If the
+    /// copy cannot be saved, the restart is only delayed, since a backend must run to clean up the files.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
         let has_to_wait = filled_at.elapsed() < DISK_FULL_COOLDOWN || slot.working_copy.lock().awaits_save();
@@ -143,7 +144,7 @@ fn is_idle(task: &Option<JoinHandle<()>>) -> bool {
     task.as_ref().is_none_or(JoinHandle::is_finished)
 }
 
-/// Polls the disk's free space, and reacts in separate tasks, so that a huge directory delays no other.
+/// Polls the disk's free space. Directories are measured in other tasks, so a huge one delays nothing else.
 pub(super) async fn monitor_disk_space(keeper: Arc<FilesKeeper>) {
     let room = &keeper.room;
     let mut round = None;
@@ -201,7 +202,7 @@ async fn evict(keeper: Arc<FilesKeeper>) {
     }
 }
 
-/// Measures all running keys, and stops the one that fills the disk if evicting caches does not help.
+/// Measures each running key's files. Stops the backend that fills the disk, unless evicting caches helps.
 async fn compare_growth(keeper: Arc<FilesKeeper>, mut watches: Vec<Arc<UsageWatch>>, space: DiskSpace) {
     watches.retain(|watch| !watch.is_stopped());
     let measures: Vec<_> = watches.iter().map(|watch| watch.measure(&keeper.room)).collect();

@@ -13,7 +13,7 @@ use tokio::task::AbortHandle;
 const READERS_MAX: usize = 16;
 /// Maximum output per message. Longer lines are split.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024;
-// Lossy UTF-8 decoding turns an invalid byte into three.
+// A message must still fit after lossy UTF-8 decoding, which turns an invalid byte into three.
 const _: () = assert!(3 * MESSAGE_BYTES_MAX < LOGS_BYTES_MAX);
 
 #[derive(Debug, Default)]

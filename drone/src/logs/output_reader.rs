@@ -18,8 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A stream of output chunks, which ends with an error if reading fails.
 pub type Output = mpsc::Receiver<io::Result<Vec<u8>>>;
 
-/// Streams the last `lines` lines of a backend's output. With `follow`, it continues until the backend has
-/// ended or the receiver is dropped.
+/// Streams the last `lines` lines of a backend's output. With `follow`, continues until the backend ends.
 pub fn read(dirs: BackendsDir, backend: String, lines: usize, follow: bool) -> Output {
     let (sender, output) = mpsc::channel(1);
     // Read on a blocking thread, since the disk may hang.
@@ -64,11 +63,11 @@ fn read_to(
         }
     };
     while follow && !sender.is_closed() {
-        // Check for the end before reading, so that the backend's last writes are not missed.
+        // Check whether the backend has ended before reading, so that its last writes are not missed.
         let is_over = !dirs.is_guarded(backend);
         copy(&mut file, sender)?;
         let present = match open(&path) {
-            // Without hard links, the path is briefly missing while the guard rotates the log.
+            // On a file system without hard links, the log is briefly missing while the guard rotates it.
             Err(error) if error.kind() == ErrorKind::NotFound && !is_over => {
                 thread::sleep(POLL_INTERVAL);
                 continue;
@@ -133,7 +132,7 @@ fn last_lines(file: &mut File, older: &Path, lines: usize) -> io::Result<Vec<u8>
     if line_starts(&last).nth(lines).is_none() {
         let room = TAIL_BYTES_MAX.saturating_sub(last.len() as u64);
         match open(older) {
-            // During a rotation, both names refer to the same file.
+            // Skip the older log if it is the same file as the current one, as it is during a rotation.
             Ok(mut older) if older.metadata()?.ino() != file.metadata()?.ino() => {
                 let mut before = end_of(&mut older, room)?;
                 before.append(&mut last);
@@ -151,7 +150,6 @@ pub fn tail(mut text: Vec<u8>, lines: usize) -> Vec<u8> {
     text.split_off(begin)
 }
 
-/// Reads up to the last `bytes_max` bytes of `file`.
 fn end_of(file: &mut File, bytes_max: u64) -> io::Result<Vec<u8>> {
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(bytes_max)))?;

@@ -26,7 +26,8 @@ const PASS_INTERVAL: Duration = Duration::from_secs(60);
 const QUEUED_MAX: usize = 65_536;
 /// Timeout for reading one backend's output from the container engine.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a running backend's marker file is touched. Only that dates a container's end by power loss.
+/// How often a running backend's marker file is touched. After a power loss, the file's time is the only
+/// record of when a container ended.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Starts the task and returns its queue of ended backends' ids. Dropping the sender stops the task.
@@ -123,7 +124,8 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         && let Some(record) = dirs.last_record(&backend)
         && let Some(provenance) = record.options.provenance
     {
-        // Date the end by file times, or the output could outlive the record that its key was deleted.
+        // Take the backend's end time from its files, not from the clock. With a later time, the archived
+        // output could be kept for longer than the record that its key was deleted.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
         let ended_at = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max();
         let header = ArchiveHeader { backend, provenance: *provenance };

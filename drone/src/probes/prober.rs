@@ -24,7 +24,7 @@ pub enum ProbeStyle<'a> {
 
 pub struct ProbeResponse {
     start: [u8; STATUS_BYTES],
-    /// The connection, with the rest of the response.
+    /// The probe's connection, from which the rest of the response can be read.
     pub rest: TcpStream,
 }
 
@@ -64,7 +64,7 @@ impl Prober {
         Self { backend, address, options, last: Mutex::default() }
     }
 
-    /// Returns the sets of headers to try in turn while the backend rejects the host name. Never empty.
+    /// Returns the probe's header sets, to try in turn until the backend accepts the host name. Never empty.
     pub fn styles(&self) -> Vec<ProbeStyle<'_>> {
         let origins = self.options.visitor_origins.iter().filter_map(|origin| origin.split_once("://"));
         let mut styles: Vec<_> = origins.map(|(scheme, host)| ProbeStyle::Visitor { scheme, host }).collect();
@@ -122,7 +122,6 @@ impl Prober {
     }
 }
 
-/// Returns a short description of why a probe got no response.
 pub fn failure_text(error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::UnexpectedEof => "connection closed without a response".to_owned(),

@@ -9,15 +9,15 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a stalled connection counts as use. A departed client looks the same as a waiting one.
+/// How long a stalled connection counts as use. Limited, since a departed client looks like a waiting one.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long a scan that found connections is reused, since the kernel's TCP counters miss some changes.
 const REUSE_MAX: Duration = Duration::from_secs(30);
 /// A connection closed within this time before a scan shows that the backend is in use.
 const JUST_CLOSED_MS: u64 = 2_000;
-/// How much later than the drone the backend may see a probe's connection close.
+/// How long after the drone closes a probe's connection the backend may still see it as open.
 const PROBE_LAG: Duration = Duration::from_millis(500);
-/// Precision of the ages in the kernel's tables.
+/// Precision of the connection ages in the kernel's TCP tables.
 const AGE_PRECISION: Duration = Duration::from_millis(20);
 /// Probes to remember: enough to cover the minute for which the kernel lists a closed connection.
 const PROBES_MAX: usize = 64;
@@ -38,11 +38,11 @@ pub enum Socket {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Probe {
-    /// The time just before the drone connected.
+    /// The time just before the drone opened the probe's connection.
     pub begun: Instant,
-    /// When the drone closed its side.
+    /// When the drone closed its side of the probe's connection.
     ended: Option<Instant>,
-    /// The backend has closed its side, so no stalled socket is left.
+    /// The backend has closed its side of the probe's connection, so the probe leaves no stalled socket.
     is_closed: bool,
 }
 
@@ -107,8 +107,8 @@ impl Usage {
             .then_some(PortActivity { open: self.seen.open, closed_ago_ms: None })
     }
 
-    /// Skips a scan by assuming that a backend that was recently in use still is. Returns `None` for other
-    /// backends, since their outgoing connections also change the counters.
+    /// Skips a connection scan by assuming that a backend that was recently in use still is. Returns `None`
+    /// for an idle backend: changed TCP counters do not prove use, as outgoing connections change them too.
     pub fn still_in_use(&self, now: Instant) -> Option<PortActivity> {
         let was_in_use = self.seen.open > 0 || self.seen.closed_ago_ms.is_some_and(|ms| ms < JUST_CLOSED_MS);
         let is_recent = self.scanned_at.is_some_and(|at| now < at + REUSE_MAX);
@@ -134,7 +134,7 @@ impl Usage {
                     self.first_seen.insert(id, Some(first));
                     let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
                     open += u64::from(!is_probe);
-                    // Rescan soon: the socket may be a user's that arrived together with the probe.
+                    // Rescan soon: the socket taken for the probe's may be a user's that came with it.
                     is_certain &= !is_probe;
                 }
                 Socket::Stalled(id) => {

@@ -1,4 +1,4 @@
-//! The running drone's settings that a reload compares with the next drone's.
+//! Records the running drone's settings, so that a reload can compare them with the new ones.
 //!
 //! The drone writes them to `DIR/settings`, because its settings file may be edited later. Without that file
 //! (another `--data-dir`, or a full disk), they are read from the drone's command line and environment.
@@ -28,7 +28,7 @@ pub struct LastSettings {
     pub files_store: Option<String>,
     pub mount_base: Option<PathBuf>,
     pub metrics_listen: Option<SocketAddr>,
-    /// False while the drone has the [defaults](super::defaults) of 0.7, or if that is unknown.
+    /// False if the drone uses the [default settings](super::defaults) of version 0.7, or if that is unknown.
     #[serde(default)]
     pub has_safe_defaults: bool,
     #[serde(skip)]
@@ -50,7 +50,7 @@ impl LastSettings {
         }
     }
 
-    /// Writes the settings durably, because the next drone's defaults depend on them.
+    /// Writes the settings durably, because the defaults of the next drone process depend on them.
     pub fn note(&self) -> io::Result<()> {
         small_files::replace(&self.data_dir, FILE, &serde_json::to_vec(self)?)
     }

@@ -68,7 +68,7 @@ impl Guard {
         let (output, stdout) = io::pipe()?;
         let input = pipe::Sender::from_owned_fd(input.into())?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        // Give the guard its log as stderr, so that a reader of the drone's stderr does not wait for guards.
+        // Give the guard its log as stderr. It would otherwise keep the drone's open after the drone exits.
         let streams = [stdin.into(), stdout.into(), log.into()];
         let small = GuardProgram::found();
         let exec = prepare_exec(small, program, backend)?;
@@ -76,7 +76,7 @@ impl Guard {
         // SAFETY: `exec` makes only system calls.
         let known = family.spawn(|| unsafe { vfork::spawn(streams, kept, exec) })?;
         Ok(Self {
-            // After an error here the guard exits, because its input is closed.
+            // If this fails, the guard's input is closed, which makes the guard exit.
             process: GuardProcess::Child(ProcessHandle::new(known.pid)?),
             known: Some(known),
             input: Some(Box::new(input)),

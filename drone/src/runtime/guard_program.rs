@@ -19,7 +19,7 @@ pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
 const NAME: &str = "holdfast-guard";
 const WRITE_BY_OTHERS: u32 = 0o022;
 
-/// Timeout for `--version`. It is short, since after a reload the backends' leases run down meanwhile.
+/// Timeout of the guard's `--version`. It is short, since a reloading drone renews no lease while it waits.
 const VERSION_WAIT_MS: i32 = 2_000;
 
 /// A file's size, the seconds and nanoseconds of its last modification, and its owner, group and mode.
@@ -110,7 +110,7 @@ impl GuardProgram {
         if version.trim_end() != expected {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
         }
-        // Map the binary, so that the drone's memory lock covers it and no kill waits for a page-in.
+        // Map the guard's binary, so that the drone locks it in memory and no kill waits for the disk.
         let (anywhere, bytes) =
             (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
         // SAFETY: this creates a new mapping, which is never read and never removed.
@@ -127,7 +127,7 @@ impl GuardProgram {
         self.file.as_raw_fd()
     }
 
-    /// Executes the program, by system calls only. Returns if that fails or the file was overwritten.
+    /// Executes the program, using only system calls. Returns if that fails or the file was overwritten.
     ///
     /// # Safety
     ///

@@ -30,13 +30,13 @@ pub(super) const HUNT_INTERVAL: Duration = Duration::from_millis(50);
 /// Limits concurrent process scans, since reading a hung process's environment blocks a thread.
 static LOOKS: Semaphore = Semaphore::const_new(8);
 
-/// Distinguishes a dead guard's processes from the drone's other children: guards, and those that predate it.
+/// Tells a dead guard's processes from the drone's other children: live guards and inherited processes.
 #[derive(Debug, Clone)]
 pub(super) struct ChildRegistry {
     own_pid: i32,
-    /// The children that predate the drone, each as its pid and [`Process::started`].
+    /// The child processes that existed before the drone started, each as its pid and [`Process::started`].
     inherited: Arc<HashSet<(i32, u64)>>,
-    /// The children that predate the drone and that `/proc` hides.
+    /// The child processes that existed before the drone started, and that `/proc` hides.
     inherited_hidden: Arc<[i32]>,
 }
 
@@ -79,14 +79,14 @@ impl ChildRegistry {
         Ok(KnownGuard { pid, started })
     }
 
-    /// Reaps exited leftovers. After an error they are reaped by the next call.
+    /// Reaps the exited processes of dead guards. After an error they are reaped by the next call.
     pub(super) fn reap(&self) {
         let left = processes::all().and_then(|all| self.left(&all)).unwrap_or_default();
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes whose environment names `backend`, and orphans that name none, except those older
-    /// than `since`, the guard's start. Returns true if it found any. After an error more may be left.
+    /// Kills the processes whose environment names `backend`, and orphans that name no backend. Spares those
+    /// older than `since`, the guard's start. Returns true if it found any. After an error more may be left.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
@@ -128,7 +128,7 @@ impl ChildRegistry {
                 Err(e) => return Err(e),
             };
             if is_target {
-                // Kill at once, since examining the next process may be slow.
+                // Kill this process now, since examining the next one may be slow.
                 self.end(&[*process], |pid| {
                     let _ = kill(pid, Signal::SIGKILL);
                 });
@@ -149,7 +149,7 @@ impl ChildRegistry {
         Ok(all.iter().filter(|p| p.parent == self.own_pid && !is_known(p)).copied().collect())
     }
 
-    /// Applies `how` to each of `processes` and reaps it, skipping any whose pid has been reused.
+    /// Calls `how` to end each of `processes`, and reaps the process. Skips any whose pid has been reused.
     fn end(&self, processes: &[Process], how: impl Fn(Pid)) {
         let _no_child_is_started = guards();
         for process in processes {
@@ -179,8 +179,8 @@ fn mark_of(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<Option<Vec
     Ok(mark)
 }
 
-/// Compares the mark `found` with `own`: `Some(true)` for the same backend, `Some(false)` for another of this
-/// drone, and `None` otherwise. A mark is a backend's work directory, and a path below it also matches.
+/// Compares two marks, the work directories by which processes name their backend. Returns `Some(true)` if
+/// `found` is at or below `own`, `Some(false)` if it is another backend's on this drone, or else `None`.
 fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     let (found, own) = (Path::new(OsStr::from_bytes(found)), Path::new(own));
     if found.starts_with(own) {
@@ -190,7 +190,7 @@ fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     own.ancestors().nth(2).filter(|backends| found.starts_with(backends)).map(|_| false)
 }
 
-/// Returns the processes for which `fits` is true, and those for which it fails.
+/// Returns the processes for which `fits` is true, and those for which it returns an error.
 fn split(
     all: &[Process],
     fits: impl Fn(&Process) -> io::Result<bool>,
@@ -223,7 +223,7 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
             }
             Ok(is_left)
         });
-        // Ignore unreadable processes that cannot be the backend's, since any process may hang while exiting.
+        // Any process can be unreadable while it hangs in exit. Ignore those that cannot be the backend's.
         if !unseen.is_empty() {
             let suspects = Suspects::of(&dirs, &id);
             unseen.retain(|(process, _)| suspects.include(process));
@@ -236,8 +236,8 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
     hunt_down(&backend, look).await;
 }
 
-/// Returns the signal for one of a guard's processes. A watchdog only needs SIGCONT: once the guard is dead,
-/// it kills the container without the engine and exits.
+/// Returns the signal that ends one of a guard's processes. A watchdog only needs SIGCONT: once the guard is
+/// dead, the watchdog kills the container without the engine and exits.
 fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }

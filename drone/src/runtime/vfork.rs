@@ -43,8 +43,8 @@ impl SpawnResult {
 
 /// Runs `exec` in a new process, and returns its id. The process exits with 1 if `exec` returns.
 ///
-/// The child has `streams` as its standard descriptors, `kept` as its only other, and all signals blocked. It
-/// leads a process group, so that Ctrl-C at the drone's terminal does not reach it.
+/// The child has `streams` as its standard descriptors, `kept` as its only other descriptor, and all signals
+/// blocked. It leads a process group, so that Ctrl-C at the drone's terminal does not reach it.
 ///
 /// # Safety
 ///

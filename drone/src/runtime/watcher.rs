@@ -26,7 +26,7 @@ fn kill_timeout(kill_ms: u64) -> Duration {
 
 /// The runtime's view of a guard's backend: processes or a container.
 pub(super) trait Held {
-    /// Handles a guard's report. The result, if any, is forwarded before the report's own observation.
+    /// Handles a guard's report. May return an extra observation, which is forwarded before the report.
     fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation>;
 
     /// Returns a pidfd of the main process, if its exit can be observed without the guard.
@@ -64,10 +64,10 @@ impl Watcher<'_> {
         let mut unsent = arm_line;
         // True while the latest update is not queued. Updates coalesce, so a stuck guard gets no backlog.
         let mut is_newer = false;
-        // A dropped sender does not end the backend, whose guard continues without this drone.
+        // If the sender of desired states is dropped, the backend keeps running under its guard.
         let mut sender_lives = true;
         let mut has_timed_out = false;
-        // Track the main process directly, since a stopped guard neither reaps it nor reports its exit.
+        // Track the backend's main process directly: a suspended guard neither reaps it nor reports its exit.
         let mut main_has_ended = false;
         let kill_timer = sleep(kill_timeout(told.kill_ms));
         tokio::pin!(kill_timer);
@@ -121,7 +121,7 @@ impl Watcher<'_> {
         }
         if !said.gone {
             warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
-            // Kill the guard, which may only be stopped or have closed its output, so that it starts nothing.
+            // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
             self.kill(&process);
         } else {
             // The guard closes its output after writing its files. Do not delay the key's release for a hung
@@ -194,7 +194,7 @@ pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
     Observation::Holds(desired.update(clock).hard_boot_ms)
 }
 
-/// Keeps a backend's key renewed before it has a guard. The caller must bound the time.
+/// Confirms each renewal of a backend's key while it has no guard yet. Never returns, so use a timeout.
 pub(crate) async fn acknowledge_renewals(
     mut desired: watch::Receiver<Desired>,
     clock: DroneClock,

@@ -87,7 +87,7 @@ impl Writer<'_> {
 pub(super) struct Backlog {
     urgent: Vec<Message>,
     queue: SendQueue,
-    /// The latest unsent metrics of each backend. On a slow link, newer ones replace them.
+    /// The latest unsent metrics of each backend. On a slow link, newer metrics replace unsent ones.
     usage: BTreeMap<String, Value>,
     /// The backend whose metrics were sent last, for round-robin order.
     last_usage: String,
@@ -116,7 +116,7 @@ impl Backlog {
             | MessageFromDrone::BackendReport(BackendReport { ref event, .. })
                 if event.state.status() == BackendStatus::Terminated =>
             {
-                // Drop unsent metrics, which the controller would keep after this final report.
+                // Drop the terminated backend's unsent metrics, or the controller would keep them.
                 self.usage.remove(&event.backend_id);
                 self.enqueue(message);
             }

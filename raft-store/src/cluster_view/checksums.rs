@@ -32,7 +32,7 @@ pub struct KnownChecksums {
     pub own: Published,
     pub others: BTreeMap<u64, Published>,
     pub status: ChecksumStatus,
-    /// The index, if any, at which checksums are known to differ without a majority.
+    /// The log index, if any, at which the replicas' checksums differ and no value has a majority.
     pub split: Option<u64>,
     /// True if the differing checksums are recorded in the state, so that `apply` refuses acquisitions.
     pub recorded: bool,
@@ -74,7 +74,6 @@ impl Checksums {
         self.seen().own.iter().map(|(index, value)| (*index, *value)).collect()
     }
 
-    /// Records the checksums that `member` has published.
     pub fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
         let mut seen = self.seen();
         if seen.others.len() < PEERS_KNOWN_MAX || seen.others.contains_key(&member) {
@@ -96,8 +95,9 @@ impl Checksums {
         if seen.recorded { None } else { seen.split.map(|index| Refusal::ChecksumsDiffer { index }) }
     }
 
-    /// Fails if this replica must not send a snapshot that ends at index `end`. One that a majority confirmed
-    /// is allowed even while checksums differ: its receiver replays the log, and so adds its own checksum.
+    /// Fails if this replica must not send a snapshot that ends at index `end`. While checksums differ, only
+    /// a snapshot that a majority confirmed is allowed. Its receiver replays the later entries itself, and so
+    /// contributes an independent checksum.
     pub fn check_sending(&self, end: u64) -> Result<(), String> {
         if self.is_stopped() {
             return Err(
@@ -112,18 +112,18 @@ impl Checksums {
         }
     }
 
-    /// Returns whether checksums are known to differ without a majority.
+    /// Returns whether the replicas' checksums are known to differ, with no value held by a majority.
     pub fn is_contested(&self) -> bool {
         self.seen().split.is_some()
     }
 
-    /// Returns whether a snapshot waits for a checksum after index `published`. If so, an idle leader should
-    /// write entries up to the next checksum.
+    /// Returns whether a snapshot cannot be sent until a checksum after index `published` confirms it. If so,
+    /// an idle leader should write log entries until the next checksum is taken.
     pub fn awaits_checksum_after(&self, published: u64) -> bool {
         self.awaited.load(Ordering::Acquire) > published
     }
 
-    /// Waits a while for a majority to confirm the snapshot at `index`. Fails if it must not be sent.
+    /// Waits a while for a majority to confirm the snapshot at `index`. Fails if sending it is not allowed.
     pub async fn confirm(&self, index: u64) -> Result<(), String> {
         self.confirm_within(index, CONFIRM_WAIT).await
     }

@@ -49,8 +49,8 @@ pub fn open(dir: &Path) -> Result<Inspected, OpenError> {
     Ok(Inspected { log, state, snapshots, _lock: lock })
 }
 
-/// Checks that log and state are consistent. They are synced separately, so a faulty disk can lose data of
-/// one that the other needs. An ordinary crash never does.
+/// Checks that the log and the state are consistent. They are synced separately, so a faulty disk can make
+/// either lose data that the other needs. An ordinary crash never does.
 pub fn check_ends(log: &LogStore, state: &StateHandle, snapshots: &Snapshots) -> io::Result<()> {
     let (vote, _, purged) = log.ends();
     let (applied, _) = state.applied().map_err(io::Error::other)?;

@@ -1,7 +1,7 @@
 //! Refuses a membership that mixes loopback and external addresses. A cluster wholly on loopback is allowed.
 //!
-//! A name that resolves to loopback here proves nothing by itself. Debian maps a machine's own name to 127.0.1.1,
-//! and the other machines still reach it by that name unless it also listens there.
+//! A name that resolves to loopback here proves nothing by itself. Debian maps a machine's own name to
+//! 127.0.1.1, but other machines still reach the member by that name, unless it listens only on loopback.
 
 use crate::identity::address::{host, is_local_host, is_local_url};
 use std::net::{IpAddr, SocketAddr};

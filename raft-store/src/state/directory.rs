@@ -36,7 +36,7 @@ fn databases(root: &Path) -> io::Result<Vec<u64>> {
 
 /// Deletes every database in `root` but the current one, and returns the current one's number, if any.
 pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
-    // Sync the pointer file first, or a power loss could revert it to a database that is deleted below.
+    // Sync the pointer file first, or a power loss could make it name a database that is deleted below.
     sync_dir(root)?;
     let pointer = root.join(POINTER);
     let there = databases(root)?;
@@ -60,7 +60,7 @@ pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
     if !there.contains(&number) && (number != 1 || !there.is_empty()) {
         return Err(damaged(&pointer, format!("it names db-{number}, which is not there (but {there:?})")));
     }
-    // The other databases were never made current, or were replaced.
+    // Delete the other databases, which were never made current or were replaced.
     for entry in std::fs::read_dir(root)? {
         let entry = entry?;
         let name = entry.file_name();

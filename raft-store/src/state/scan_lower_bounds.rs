@@ -74,7 +74,8 @@ impl LowerBounds {
         self.known().generation == reading.generation
     }
 
-    /// Raises the bound to `first`, the first key found in a snapshot that was taken while `reading` held.
+    /// Raises a table's lower bound to `first`, the lowest key in a database snapshot. Does nothing if a
+    /// write was in progress at `reading` or has begun since.
     pub fn raise(&self, reading: &Reading, first: &[u8]) {
         let mut known = self.known();
         let is_writing = reading.generation % 2 == 1;

@@ -18,7 +18,6 @@ thread_local! {
     static IS_RAFT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The call sites that may have blocked on a disk on a raft thread.
 static DISK_WAITS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Marks code that may block on a disk. On a raft thread, logs an error once per call site.
@@ -66,7 +65,7 @@ impl RaftThread {
         let (end, ended) = oneshot::channel::<()>();
         let thread = std::thread::Builder::new().name("raft".into()).spawn(move || {
             let _ = runtime.block_on(ended);
-            // Allow disk waits again, since dropping the runtime's tasks may close files.
+            // Let this thread block on the disk again, since dropping its tasks may close files.
             IS_RAFT.set(false);
         })?;
         Ok(Self { handle, end: Some(end), thread: Some(thread) })

@@ -10,7 +10,7 @@ pub enum Problem {
     /// The process at the member's address has a new disk.
     #[error("lost disk: remove this member, then add the new one")]
     LostDisk,
-    /// The member's disk lacks a process start that was seen before, so it is a copy or was rolled back.
+    /// The member's disk has no record of a start that peers have seen, so it is a copy or was rolled back.
     #[error(
         "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it"
     )]
@@ -64,7 +64,7 @@ pub struct Contacts {
 }
 
 impl Contacts {
-    /// Returns a new dial's sequence number, which orders responses that are handled out of order.
+    /// Returns a new dial's sequence number, by which a late result can be told from a newer one.
     pub fn begin_dial(&self) -> Dial {
         Dial(self.dials.fetch_add(1, Ordering::Relaxed) + 1)
     }
@@ -84,7 +84,7 @@ impl Contacts {
         }
     }
 
-    /// Clears the problems found while leading, which do not carry over to the next term.
+    /// Clears the replication problems found while this member led. They do not carry over to the next term.
     pub fn forget_losses(&self) {
         self.snapshot_refusals.lock().clear();
         for contact in self.contacts.lock().values_mut() {
@@ -92,7 +92,6 @@ impl Contacts {
         }
     }
 
-    /// Records why a member refuses a snapshot, or clears the refusal if `why` is `None`.
     pub fn set_snapshot_refusal(&self, id: u64, why: Option<String>) {
         let mut refusals = self.snapshot_refusals.lock();
         let Some(why) = why else {

@@ -1,8 +1,8 @@
 //! Detects, through refused hellos, a cluster that a restore has left running beside this one.
 //!
-//! The old cluster keeps dialling the address of a member, which the restored cluster has taken. The hello
-//! reveals the old cluster, and the refusal's [`RestoreOrigin`] reveals the restored one. If the old cluster
-//! decides to keep serving, its next hellos tell the restored one to yield.
+//! The old cluster keeps dialling a member's address that the restored cluster has taken over. Its hello (the
+//! first message) reveals the old cluster, and the [`RestoreOrigin`] in the refusal reveals the restored one.
+//! If the old cluster decides to keep serving, its next hellos tell the restored one to stop.
 
 use super::wire::{Greeting, Hello};
 use crate::api::OtherCluster;
@@ -19,7 +19,7 @@ const RESTORE_ORIGIN: u16 = 3;
 const MUST_YIELD: u16 = 4;
 /// How long another cluster is remembered. A live one redials every second, and a dial takes up to 2.5 s.
 const FORGET_AFTER: Duration = Duration::from_secs(8);
-/// Longer ids and URLs are ignored.
+/// Cluster ids and URLs from other clusters are ignored if they are longer than this.
 const TEXT_BYTES_MAX: usize = 512;
 
 /// A cluster restored from this one that has responded at a member's address.
@@ -38,7 +38,7 @@ pub struct OtherClusters {
     callers: Mutex<BTreeMap<(String, String), Instant>>,
     /// The clusters restored from this one, by the id of the member at whose address they responded.
     responders: Mutex<BTreeMap<u64, Responder>>,
-    /// The restored clusters that must stop serving ([`holdfast_tables::SuccessorsRecord::outlasted`]).
+    /// The restored copies of this cluster that must stop ([`holdfast_tables::SuccessorsRecord::outlasted`]).
     outlasted: Mutex<Vec<String>>,
     /// The cluster that has told this one to stop serving since the last [`Self::take_order_to_yield`].
     told_by: Mutex<Option<String>>,
@@ -53,7 +53,7 @@ impl OtherClusters {
         cluster_ids.clone_into(&mut self.outlasted.lock());
     }
 
-    /// Adds an order to stop to `hello`, if a restored cluster that must stop is at the address of `member`.
+    /// If a restored cluster that must stop serving is at `member`'s address, adds that order to `hello`.
     pub fn tell<T>(&self, member: u64, hello: &mut Greeting<T>) {
         let responder = self.responders.lock().get(&member).map(|it| it.origin.cluster_id.clone());
         if let Some(id) = responder.filter(|id| self.outlasted.lock().contains(id)) {
@@ -61,7 +61,7 @@ impl OtherClusters {
         }
     }
 
-    /// Takes the id of the cluster that has told this one to stop serving. Every dial repeats that order.
+    /// Takes the id of the cluster that has told this one to stop. It repeats that order at every dial.
     pub fn take_order_to_yield(&self) -> Option<String> {
         self.told_by.lock().take()
     }

@@ -40,7 +40,7 @@ fn insert_bounded<T>(map: &mut BTreeMap<u64, T>, id: u64, value: T) {
 }
 
 impl Sightings {
-    /// Records an accepted hello's source. Ignores loopback, which is a local relay and would lead back here.
+    /// Records the address from which a member connected. Ignores loopback, which would lead back here.
     pub fn saw(&self, id: u64, source: IpAddr) {
         let source = source.to_canonical();
         if !source.is_loopback() {
@@ -56,7 +56,7 @@ impl Sightings {
         }
     }
 
-    /// Records the source addresses in the greeting of member `by`. An unreadable extension counts as absent.
+    /// Records where member `by` has seen others connect from. Unreadable data in `greeting` is ignored.
     pub fn learn<T>(&self, by: u64, greeting: &Greeting<T>) {
         let extension = greeting.extensions.iter().find(|(number, _)| *number == SIGHTINGS);
         let sources = extension.and_then(|(_, bytes)| decode_small::<Sources>(bytes).ok());
@@ -65,8 +65,8 @@ impl Sightings {
         }
     }
 
-    /// Returns other addresses to try for member `id`, own sighting first. Empty if `peer_addr` is an IP
-    /// address, which only an operator changes.
+    /// Returns other addresses to try for member `id`, starting with the one seen by this member. Empty if
+    /// `peer_addr` is an IP address, which only an operator changes.
     pub fn hints(&self, id: u64, peer_addr: &str) -> Vec<SocketAddr> {
         let name = host(peer_addr);
         let port = peer_addr.rsplit_once(':').and_then(|(_, port)| port.parse().ok());

@@ -54,7 +54,7 @@ impl MemberIdsRecord {
         self.ranges.last().map_or(0, |(_, last)| *last)
     }
 
-    /// Returns the ranges of used ids. The leader limits them to [`crate::MEMBER_ID_RANGES_MAX`].
+    /// Returns the ranges of used ids. The leader allows at most [`crate::MEMBER_ID_RANGES_MAX`] ranges.
     pub fn ranges(&self) -> &[(u64, u64)] {
         &self.ranges
     }

@@ -32,13 +32,13 @@ impl WallClockRecord {
         if offsets.last().is_some_and(|(_, last_ms)| last_ms.abs_diff(offset_ms) <= TOLERANCE_MS) {
             return false;
         }
-        // Evict the smallest change, so that elections and drift do not displace a long outage.
+        // Evict the smallest change of offset, so that elections and drift do not displace a long outage.
         if offsets.len() >= OFFSETS_MAX
             && let Some(at) = (1..offsets.len()).min_by_key(|at| offsets[*at].1.abs_diff(offsets[at - 1].1))
         {
             offsets.remove(at);
         }
-        // Start the offset 1 ms later, since the last entry before an outage may have the same time.
+        // Apply the offset from 1 ms after `now`, since the last entry before an outage may have time `now`.
         offsets.push((ClusterTime::from_ms(now.cluster_ms().saturating_add(1)), offset_ms));
         true
     }
@@ -48,19 +48,19 @@ impl WallClockRecord {
         self.offsets.last().map(|(_, offset_ms)| now.to_wall(*offset_ms))
     }
 
-    /// Converts a past cluster time to the wall clock of its leader. Returns `None` if no offset is that old.
+    /// Converts a past cluster time to the then leader's wall clock. Returns `None` if no offset is that old.
     pub fn time_at(&self, at: ClusterTime) -> Option<WallTime> {
         self.offsets.iter().rfind(|(from, _)| *from <= at).map(|(_, offset_ms)| at.to_wall(*offset_ms))
     }
 }
 
 impl<R: ReadState> View<R> {
-    /// Returns the clock offsets. Empty below format level 3, and after raising it until one is recorded.
+    /// Returns the clock offsets. Empty below format level 3, and after an upgrade until one is recorded.
     pub fn wall_clock(&self) -> Result<WallClockRecord, StateError> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // A cluster formed at a format level with offsets began at 0, and would have recorded any change.
+        // If the cluster has recorded offsets since it was formed, no record means an offset of 0.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }

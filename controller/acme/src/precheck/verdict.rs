@@ -15,7 +15,7 @@ pub(super) enum PortProbe {
 
 /// The addresses that are known to be the cluster's.
 pub(super) struct OwnAddresses<'a> {
-    /// The host of the cluster's name.
+    /// The cluster's host name, without a port.
     pub host: &'a str,
     pub of_host: BTreeSet<IpAddr>,
     /// The interface addresses of the proxies' machines.
@@ -34,11 +34,11 @@ impl OwnAddresses<'_> {
                 PortProbe::OurProxy => continue,
                 // This machine may lack IPv6, and a CA that gets no response there falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // One message for any probe result keeps a tenant from learning about a foreign server.
+                // Use one message for every probe result, so that a tenant cannot probe a foreign server.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }
-                // Accept if any proxy responds, so that one broken machine does not block all orders.
+                // Accept the name if any proxy responds, so that one broken machine blocks no certificate.
                 _ if is_served => continue,
                 PortProbe::OtherServer => "where another server than the proxy has port 80".to_owned(),
                 PortProbe::Refused if self.of_proxies.contains(address) => {
@@ -53,11 +53,12 @@ impl OwnAddresses<'_> {
         Ok(())
     }
 
-    /// Judges a name in use. Stricter than [`Self::judge`], to find records of machines that have left.
+    /// Checks the DNS of a name in use. Stricter than [`Self::judge`], to find records of departed machines.
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();
-        // Trust `of_proxies` as complete only if a proxy responded at an address in it, which rules out NAT.
+        // NAT can hide a proxy's public address. Treat the known proxy addresses as complete only if a proxy
+        // has responded at one of them, which rules out NAT.
         let knows_all = served.any(|(address, _)| self.of_proxies.contains(address));
         let is_stale =
             |address: &IpAddr| !self.contains(address) || (knows_all && !self.of_proxies.contains(address));
@@ -66,7 +67,7 @@ impl OwnAddresses<'_> {
             false => probes.keys().copied().find(|address| !self.contains(address)),
         };
         match stale {
-            // Without a connected proxy, a stale address cannot be told from a CDN's.
+            // Without a connected proxy, a stale DNS record looks the same as one that points at a CDN.
             Some(_) if self.of_proxies.is_empty() => DnsVerdict::Unknown,
             Some(address) if is_served => DnsVerdict::Wrong(format!(
                 "{name} also resolves to {address}, which is not a proxy of this cluster; remove that record"
@@ -85,8 +86,8 @@ pub(super) fn target_of<'a>(name: &str, host: &'a str) -> &'a str {
     if name == host || name.starts_with('*') { "the proxies" } else { host }
 }
 
-/// Returns the addresses at which no proxy responds, if one does at another. Ignores IPv6 addresses that are
-/// silent, since this machine may lack IPv6.
+/// Returns the addresses at which no proxy responds, provided that a proxy responds at another address.
+/// Ignores IPv6 addresses that are silent, since this machine may lack IPv6.
 pub(super) fn dead_addresses(probes: &BTreeMap<IpAddr, PortProbe>) -> impl Iterator<Item = IpAddr> {
     let is_served = probes.values().any(|probe| *probe == PortProbe::OurProxy);
     let is_dead = move |(address, probe): &(&IpAddr, &PortProbe)| match probe {

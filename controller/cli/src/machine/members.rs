@@ -1,14 +1,13 @@
-//! Keeps the members' URLs in a machine's settings. Running programs follow the members by themselves; the
-//! settings are for their next start.
+//! Keeps the members' URLs in a machine's settings, for the next start of its programs.
 //!
-//! A URL is added to [`MEMBERS`] before any list, and removed from it after all of them. Even after an
-//! interruption, the next update can therefore tell a former member from a URL that the operator added.
+//! A URL is added to [`MEMBERS`] before any list of controllers gets it, and removed from there last. Even
+//! after an interruption, the next update can thus tell a former member from a URL that the operator added.
 
 use super::layout::{CONTROLLERS, Layout, MEMBERS, RECORD};
 use super::settings_files::{MemberUpdate, WITH_CONTROLLERS};
 use crate::common::CliError;
 
-/// Updates all controller lists, unless another command holds the lock. Returns true if any changed.
+/// Writes `members` to every controller list, unless the settings are locked. Returns true if any changed.
 pub(super) fn store(layout: &Layout, members: &[String]) -> Result<bool, CliError> {
     // Take the lock only if there is a change, since holding it makes a concurrent `init` or `join` fail.
     if members.is_empty() || pending_writes(layout, members)?.is_empty() {
@@ -44,8 +43,8 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
             writes.push((name, updated));
         }
     }
-    // Write this list last. The machine reports to its URLs, and `leave` takes a report to a new controller
-    // as proof that the other settings are updated too.
+    // Write the `CONTROLLERS` list after the other settings. The machine sends its reports to these URLs, and
+    // `leave` takes a report to a new controller as proof that the other settings are updated too.
     let updated = update.apply_to_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));

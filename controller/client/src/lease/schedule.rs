@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 /// How long the locks are renewed one by one after a request to renew them together was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// The longest delay of a new lock that is already due, so that it can share a renewal with others.
+/// The longest delay of a new lock's overdue renewal, so that it can share a request with other locks.
 const JOIN_DELAY_MS_MAX: u64 = 1_000;
 
 /// Which locks one request renews: all of the schedule's, or a single one.
@@ -19,7 +19,6 @@ pub(super) enum Renewal {
     Single(LeaseId),
 }
 
-/// The result of a renewal for one lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LockOutcome {
     Renewed(Deadlines),
@@ -57,7 +56,8 @@ impl RenewalSchedule {
     pub(super) fn add(&mut self, id: LeaseId, name: String, sender: LeaseSender, now_ms: u64) {
         let LeaseState::Held(deadlines) = *sender.state.borrow() else { return };
         let mut due_ms = deadlines.renew_at_ms;
-        // Delay an overdue new lock briefly, or each of many slow acquisitions would renew all the locks.
+        // A slowly acquired lock may be due for renewal at once. Delay that briefly, or each such acquisition
+        // would trigger a renewal of all locks.
         if !self.locks.is_empty() {
             let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
             due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
@@ -140,11 +140,11 @@ impl RenewalSchedule {
         Some(soft_at_ms.saturating_sub(now_ms).min(self.window_ms))
     }
 
-    /// Applies a response to one of the locks that its request named.
+    /// Applies a response's outcome for one of the locks in the request.
     pub(super) fn settle(&mut self, id: LeaseId, outcome: LockOutcome, now_ms: impl Fn() -> u64) {
         let Some(mut lock) = self.take(id) else { return };
         let old = lock.deadlines;
-        // Read the clock under the channel's lock, so that a lease once seen as lost stays lost.
+        // Read the clock while the state is locked, so that a lease that was once seen as lost stays lost.
         lock.sender.state.send_if_modified(|state| {
             let now_ms = now_ms();
             let before = *state;
@@ -168,7 +168,7 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // Retry, since renewal may be allowed again, but less often if other locks share the request.
+            // Retry, since an operator may unblock renewal. Wait longer if other locks share the request.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {

@@ -1,6 +1,6 @@
 //! Splits and reassembles messages. A part is a binary frame: a lane byte, a flags byte, and a piece of data.
 //!
-//! Each priority lane carries one message at a time. A part flagged [`FIRST`] discards an unfinished one.
+//! Each priority lane carries one message at a time. A [`FIRST`] part discards any unfinished message.
 
 pub(super) const LANES: usize = 5;
 /// Flags that mark the first and the last part of a message.

@@ -42,7 +42,7 @@ pub(super) fn is_replaced(file: &Bundle) -> bool {
 #[derive(Default)]
 pub(super) struct CertificateTable {
     names: HashMap<String, OfName>,
-    /// The names received so far while a controller lists all certificates. The rest are dropped at the end.
+    /// The names received so far while a controller lists all certificates. Unlisted ones are then dropped.
     listed: Option<HashSet<String>>,
     /// For each name whose latest certificate is unusable, the reason. Its previous certificate stays in use.
     pub(super) unusable: BTreeMap<String, String>,

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Sleep, sleep, timeout};
 
-/// How long the head waits for a small body, so that one save covers both. This delays a stream's head.
+/// How long a response's head waits for a small body, so that one save covers both. Streams are delayed too.
 const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
 /// Minimum time between saves for a stream of small pieces, such as a language model's tokens. Even a save
 /// without changes takes a round trip to the drone and a scan of the files.
@@ -21,10 +21,10 @@ const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 /// When a response body requests the file save that releases its buffered pieces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// Request the save after [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], to need fewer saves.
+    /// Delay the save by [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], so that one save covers more pieces.
     Batched,
-    /// Request the save at once, since under `save: always` a pause would delay reads and events that follow
-    /// no write. Only the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
+    /// Request the save at once. Used with `save: always`, where any delay would also hit responses that
+    /// follow no write. Only the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
     Prompt,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct HeldBody<B> {
     pace: Pace,
     /// The [`TRICKLE_PAUSE`] timer, started when the body last requested a save.
     pause: Option<Pin<Box<Sleep>>>,
-    /// An error to report at the next poll. On an error hyper drops all unsent data, even the head.
+    /// An error that is postponed to the next poll, because hyper would drop all unsent data, even the head.
     aborted: Option<Aborted>,
 }
 

@@ -38,7 +38,7 @@ impl DroneCache {
         self.known.read().clone()
     }
 
-    /// Returns a list that is [still valid](DroneList::valid_for), or a stale one during a refresh.
+    /// Returns a list of drones that is [still valid](DroneList::valid_for), or a stale one during a refresh.
     ///
     /// A long list is refreshed in the background shortly before it expires, so that no connect waits for it.
     pub async fn get<R: ReadState + Send + 'static>(
@@ -54,7 +54,7 @@ impl DroneCache {
                 Ok(reading) if valid(&known) => {
                     let cache = self.clone();
                     let state = state();
-                    // If this refresh fails, the list expires and the next request gets the error.
+                    // If this refresh fails, the drone list expires and the next request gets the error.
                     tokio::spawn(async move { cache.read(&reading, state).await });
                     return Ok(known.list);
                 }

@@ -21,7 +21,7 @@ const SCAN_ROWS: usize = 512;
 /// How long a proxy may take to confirm an update of its certificates.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 
-/// Returns the certificate status of this controller's proxies, which all members use in their verdicts.
+/// Returns the certificate status of this controller's proxies, which every member's health check uses.
 pub fn own_proxies(app: &App) -> Vec<ProxyTls> {
     let proxies = app.proxies.certificates().into_iter().map(|(proxy, certificates)| ProxyTls {
         cluster: proxy.cluster,
@@ -47,7 +47,7 @@ pub async fn judge(app: &App, members: &[FailedVisits], wait: Duration) -> Optio
     app.certificate_health.get(wait, judge).await
 }
 
-/// Returns the cluster's current names. Names under earlier domains may have lost their DNS on purpose.
+/// Returns the cluster's current host names. Omits earlier domains, whose DNS may be gone on purpose.
 fn own_names(app: &App) -> Vec<String> {
     let names = app.names.borrow();
     let connects = app.settings.default_cluster.clone().map(|it| host_name(&names.public_host(it)));

@@ -74,7 +74,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     Ok(Json(verdict([members].into_iter().chain(files).chain(fleet).chain([pauses]))))
 }
 
-/// Computes the verdict for a scrape. Omits the other controllers' views, which Prometheus scrapes itself.
+/// Judges health for a metrics scrape. Omits the other controllers' views, since Prometheus scrapes them too.
 pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>)> {
     let own = own_view(app, Consistency::Local).await.ok()?;
     let reached = reached_members(app, &own);
@@ -87,7 +87,7 @@ pub async fn for_scrape(app: &App) -> Option<(Health, Option<CertificateVerdict>
     Some((verdict([members].into_iter().chain(files).chain(fleet)), certificates.flatten()))
 }
 
-/// Returns the other members that currently respond. Asking the rest would only cause delay.
+/// Returns the other members that currently respond. Asking the rest would only delay the health check.
 fn reached_members(app: &App, own: &ClusterInfo) -> Vec<u64> {
     own.round_trips.iter().map(|trip| trip.member).filter(|id| *id != app.store.id()).collect()
 }
@@ -100,7 +100,7 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-/// Judges the members. Returns the state `point` only while writes succeed, or all drones would look silent.
+/// Judges the members. Also returns `point`, unless writes fail: every drone would then look silent in it.
 fn judge_members(
     app: &App,
     own: ClusterInfo,
@@ -115,7 +115,7 @@ fn judge_members(
     (verdict([Health::new(Vec::from_iter(failure), Vec::new()), members]), point)
 }
 
-/// Judges the fleet. Returns `None` without a `point`, since a stale state makes all drones look silent.
+/// Judges the fleet. Returns `None` without a fresh read, since a stale state makes all drones look silent.
 async fn judge_fleet(
     app: &App,
     point: Option<ReadPoint>,
@@ -123,7 +123,7 @@ async fn judge_fleet(
     wait: Duration,
 ) -> Option<(Health, Option<CertificateVerdict>)> {
     let point = point?;
-    // The backups are a single row, so their verdict is not cached.
+    // The state of the backups is a single row and cheap to judge, so its verdict is not cached.
     let backups =
         point.view.backups().map_or_else(unreadable, |record| backups::judge(record, WallTime::now()));
     let members = app.store.status().members;

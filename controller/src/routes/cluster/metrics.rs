@@ -40,7 +40,7 @@ use utoipa::openapi::Type;
 
 /// How long a scrape waits for the state. If the disk is stuck, the other metrics are still shown.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
-/// Maximum backends of silent drones whose ttl a scrape reads. The rest are assumed to have the default.
+/// A scrape reads the ttls of at most this many backends on silent drones. The rest count with the default.
 const TTLS_READ_MAX: usize = 10_000;
 
 #[derive(Debug)]
@@ -214,7 +214,7 @@ fn certificates(scrape: &mut Scrape, mut of: CertificateVerdict) {
     scrape.gauges("certificate_problem", help, faults);
 }
 
-/// Counts the backends whose keys, each by its own ttl, were due for renewal while their drone was silent.
+/// Counts the backends whose drone has been silent for longer than their key's renewal interval.
 fn overdue_backends<R: ReadState>(
     view: &View<R>,
     (drone_id, drone): (i32, &DroneRecord),
@@ -222,7 +222,7 @@ fn overdue_backends<R: ReadState>(
     demand: &Demand,
     reads_left: &mut usize,
 ) -> Result<u64, StateError> {
-    // Renewals may be more frequent than heartbeats, so the gap between two heartbeats is not silence.
+    // A normal gap between heartbeats does not count as silence, even if it exceeds the renewal interval.
     let pause_ms =
         if drone.is_plane() { demand.heartbeat_age_ms_max(drone) } else { 2 * demand.heartbeat_ms() };
     if silent_ms <= pause_ms {
@@ -259,7 +259,7 @@ struct StateCounts {
 }
 
 impl StateCounts {
-    /// Reads the records of recently seen drones. The state itself counts keys and each drone's backends.
+    /// Gathers the counts. Scans recent drones, but not keys or backends, which the state already counts.
     fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
@@ -445,7 +445,7 @@ async fn metrics(State(app): State<App>) -> Scrape {
     let mut scrape = Scrape::default();
     let status = app.store.status();
     let of_store = app.store.metrics();
-    // Skip the counts without a leader, since a stale state makes all drones look silent.
+    // Without a leader, omit the metrics from the state: it is stale, so all drones would look silent.
     let counts = async { if of_store.leader.is_some() { state_counts(&app).await } else { None } };
     let (counts, health) = tokio::join!(counts, for_scrape(&app));
     if let Some(counts) = counts {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use utoipa::openapi::Type;
 
-/// Timeout of the readiness check's read. A follower needs up to three round trips; probes wait 2 s.
+/// Timeout of the readiness check's read: enough for a follower's three round trips, but below a probe's 2 s.
 const READY_DEADLINE: Duration = Duration::from_millis(1_800);
 
 pub fn routes() -> Vec<Route> {
@@ -51,7 +51,7 @@ async fn status() -> Json<StatusResponse> {
     Json(StatusResponse { status: "ok".to_owned(), version: version.version, hash: version.git_hash })
 }
 
-/// Responds with 200 if the cluster is formed and reads and the disk work, or else with 503.
+/// Responds with 200 if the cluster is formed, a read succeeds, and the disk works. Otherwise with 503.
 async fn ready(State(app): State<App>) -> Response {
     match check(&app).await {
         Ok(()) => Json(json!({"ready": true})).into_response(),

@@ -27,11 +27,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use utoipa::PartialSchema;
 
-/// Slack that lets an oversized message be refused with a reason instead of a broken connection.
+/// Bytes that are read beyond the message size limit, so that an oversized message can get a proper refusal.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
 /// Size of the read buffer, which is zeroed before each read. The default of 128 KiB is too costly.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
-/// Size of a socket's write buffer. It never shrinks, so a client keeps this plus its largest message.
+/// Size of a socket's write buffer. The buffer never shrinks, so it ends up at this plus the largest message.
 const WRITE_BUFFER_BYTES: usize = 8 * 1024;
 
 pub struct Upgrade {

@@ -1,4 +1,4 @@
-//! Serves the built-in store's objects to `holdfast_files::cluster`, in drones and the command line.
+//! Serves the built-in store's objects to drones and the command line, which use `holdfast_files::cluster`.
 
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -37,7 +37,7 @@ use utoipa::openapi::Type;
 static SMALL_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(192, 64));
 static BULK_UPLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(8, 3));
 static BULK_DOWNLOADS: LazyLock<Transfers> = LazyLock::new(|| Transfers::fixed(10, 4));
-/// An upload that sends nothing for this long loses its permit.
+/// An upload that sends nothing for this long loses its slot among the concurrent uploads.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Downloads are written in pieces of this size, each of which resets the connection's idle timer.
 const PIECE_BYTES: usize = 256 << 10;
@@ -165,7 +165,7 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // Clients ask for megabytes of a manifest that is usually small, so check before queueing a large read.
+    // Clients ask for megabytes of a manifest that is usually small. Check its size before a large read.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64
@@ -218,7 +218,7 @@ async fn put(
     let len = declared_len(&body, if is_key { OBJECT_BYTES_MAX } else { NOTE_BYTES_MAX })?;
     let uploads = if len > SMALL_BYTES_MAX { &BULK_UPLOADS } else { &SMALL_UPLOADS };
     let _permit = uploads.acquire(from.ip(), 1).await;
-    // Read the body before checking access, since the client reads a refusal only after sending it.
+    // Read the body before checking access, since a client sees a refusal only after sending its body.
     let bytes = read(body, len).await?;
     check_write(&app, &caller, &folder, &name).await?;
     write(&app, folder, name, save, bytes).await
@@ -267,8 +267,8 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
     Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can change a template's code"))
 }
 
-/// Authorises a write to the built-in store. A drone may make the first claim, write once the cluster owns
-/// the store, and upload saves after a restore. Administrators may also write for a take-over or move.
+/// Authorises a write to the built-in store. A drone may claim the store for epoch 1, write once the cluster
+/// owns it, and upload saves after a restore. Administrators may also write for a take-over or move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
     if let Folder::Key { namespace, name: template } = folder

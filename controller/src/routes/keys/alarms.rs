@@ -57,7 +57,7 @@ fn allows_alarms(template: &Template) -> bool {
     template.launch.options().allow.contains(&Permission::Alarm)
 }
 
-/// Returns a `KeyHeld` error without details, since the caller may not be allowed to see the owner.
+/// Returns a `KeyHeld` error without details, since the caller may not be allowed to see the key's owner.
 fn belongs_to_another() -> Failure {
     Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another tag, template or program")
 }
@@ -103,7 +103,7 @@ async fn wake(
         earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
     let answer = app.propose(command, write.idempotency).await?;
-    // On a replay, report the stored alarm, since the retry resolved `in_seconds` to a later time.
+    // For a retried request, report the stored alarm. The retry has computed a later time from `in_seconds`.
     let unchanged = match answer.outcome {
         Outcome::Updated(_) if answer.replayed || is_same => earlier,
         Outcome::Updated(_) => None,

@@ -1,4 +1,4 @@
-//! A key's output of the last week. The state forgets old backends, so all drones' archives are searched.
+//! Serves a key's output of the last week. The state forgets old backends, so every drone is searched.
 
 use super::named_key;
 use crate::app::Consistency;
@@ -26,7 +26,8 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use utoipa::PartialSchema;
 
-// A key's revocation record hides its output after deletion, so it must outlast archives despite bad clocks.
+// A deleted key's archived output is hidden by its revocation record. That record must therefore outlast the
+// archive, even if clocks are wrong.
 const _: () = assert!(KEY_REVOCATION_KEEP_MS > 4 * OUTPUT_KEEP_MS);
 
 pub fn routes() -> Vec<Route> {
@@ -81,7 +82,7 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
     Ok(outputs)
 }
 
-/// Returns the drones that may have archived output within the last week, by id.
+/// Returns the Holdfast drones heard from in the last week, by id. Only they can have archived output.
 fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failure> {
     let since_ms = point.now_ms.saturating_sub(OUTPUT_KEEP_MS);
     let mut drones = BTreeMap::new();
@@ -108,7 +109,7 @@ async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: 
     KeyOutputs { outputs: outputs.collect(), unsearched_drones: 0 }
 }
 
-/// Asks `member` to search its own drones. `drones` is their number, reported as unsearched on failure.
+/// Asks `member` to search its drones. If that fails, reports their count, `drones`, as unsearched.
 async fn search_member(reader: &DroneReader, member: u64, drones: usize) -> KeyOutputs {
     reader.json_from(member).await.unwrap_or(KeyOutputs { outputs: Vec::new(), unsearched_drones: drones })
 }

@@ -91,7 +91,7 @@ async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bo
     }
 }
 
-/// Waits until the token has lost the key. Local reads suffice, since this replica has seen it held.
+/// Waits until `held` no longer holds its key. Local reads suffice, since this replica has seen it held.
 async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
     let LockToken { namespace, name, token } = held;
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });

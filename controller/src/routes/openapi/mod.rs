@@ -1,8 +1,8 @@
 //! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
 //!
-//! Schemas are derived from the types of `holdfast-api`, and operations are described beside their handlers
-//! ([`crate::http::operation`]). `docs/reference/http.md` is made from the document, and `make test-openapi`
-//! compares a live cluster with it.
+//! Schemas are derived from the types of `holdfast-api`, and operations are described beside their handlers.
+//! The result is the source of `docs/reference/http.md`; `make test-openapi` checks a live cluster against
+//! it.
 
 use crate::http::endpoints::Users;
 use crate::http::operation::{

@@ -130,8 +130,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<(Template, WantedCode), Fai
     Ok((template, code.map_or(unset_code, WantedCode::Save)))
 }
 
-/// Refuses a key domain under a cluster's name, where Plane's proxies serve any backend's `/TOKEN/` URL. Names below `localhost`
-/// are the only ones that need no DNS, and are allowed for trials.
+/// Refuses a key domain under a cluster's name, where Plane's proxies serve any backend's `/TOKEN/` URL.
+/// Names below `localhost` are exempt, so that Holdfast can be tried without setting up DNS.
 fn check_not_under_cluster(domain: &str, cluster: &str) -> Result<(), Failure> {
     let domain = host_name(domain);
     let host = host_name(cluster);
@@ -188,7 +188,7 @@ fn check_hosts<R: ReadState>(
     clusters.iter().try_for_each(|cluster| origins::check_cluster(name, template, cluster))
 }
 
-/// Rejects a version without `files` while the template's keys have files, as they could not start.
+/// Rejects a version without `files` while the template's keys have files, as those keys could not start.
 fn check_files_remain<R: ReadState>(view: &View<R>, name: &str, template: &Template) -> Result<(), Failure> {
     if template.launch.options().files.is_some() || view.format_level()? < FORMAT_LEVEL_REQUIRED_FILES {
         return Ok(());

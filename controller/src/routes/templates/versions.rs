@@ -105,7 +105,7 @@ async fn history(
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
     let view = app.read(query.consistency()?).await?.view;
-    // The view is not a snapshot. Read the trial first, so that the versions reflect a trial that has ended.
+    // The state can change between reads. Read the trial first: if it has ended, the versions show that.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
     let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
@@ -228,7 +228,7 @@ async fn roll_back(
     let view = app.read(Consistency::Linearizable).await?.view;
     let current = view.template(&name)?.map_or(0, |record| record.version);
     let to = to.or(previous(&view.template_versions(&name)?, current));
-    // With `spare_keys`, the keys that have files stay pinned to their versions.
+    // With `spare_keys`, keys that have files stay on their versions, so they need no check.
     if !spare_keys && let Some(target) = view.template_version(&name, to.unwrap_or(0))? {
         check_files_remain(&view, &name, &target.template)?;
     }
@@ -248,7 +248,7 @@ async fn roll_back(
         }
         other => return Err(Failure::unexpected(other)),
     };
-    // Read the stored version back, since on a retry it may differ from `to`.
+    // Read back the version that the rollback stored. On a retry, `to` may name a different one.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
     let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;

@@ -49,7 +49,7 @@ pub enum Input {
         /// The last update that the guard received.
         told: Update,
     },
-    /// An inherited backend's guard has exited before sending its greeting.
+    /// The guard of a backend from an earlier drone process exited before it greeted this one.
     GuardEnded {
         backend: String,
     },
@@ -79,22 +79,22 @@ pub enum Input {
     ClusterIdKept {
         durable: bool,
     },
-    /// Shut down gracefully, or immediately the second time.
+    /// Shut down gracefully. A second `Stop` shuts down immediately.
     Stop,
     /// Exit for a reload, once the starts in progress have finished. The backends keep running, and their
     /// guards enforce the deadlines until the next drone adopts them.
     Leave,
 }
 
-/// Why a backend's record could not be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CreateFailure {
-    /// The backend's directory exists, so it was accepted before.
+    /// The backend's directory exists, so the backend was accepted before.
     Exists,
     /// No port was free, or the disk failed.
     Failed {
         problem: String,
-        /// The directory may exist anyway, so a retry would mistake it for an earlier process's.
+        /// The backend's directory may exist despite the failure. A retry would then wrongly conclude that an
+        /// earlier drone process had accepted the backend.
         left: bool,
     },
 }
@@ -125,7 +125,7 @@ pub enum Effect {
     SetDesired { backend: String, desired: Desired },
     /// Durably record a termination request.
     NoteEnd { backend: String, note: EndNote },
-    /// Remove the journal of a backend that is over.
+    /// Remove the journal of a backend that has terminated.
     Forget { backend: String },
     /// Read a backend's directory.
     Look { backend: String },

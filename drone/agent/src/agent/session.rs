@@ -12,10 +12,10 @@ use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
 use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
-/// How long after startup the backend list waits for directories that are still unread.
+/// How long after startup the drone delays sending its backend list, while backends' directories are unread.
 const READ_MS_MAX: i64 = 2_000;
 
-/// Progress in sending the list of backends to the controller. A session loses no page, so each is sent once.
+/// Progress in sending the backend list to the controller. Sessions are reliable, so no page is resent.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     /// The last backend that was listed and acknowledged.
@@ -25,14 +25,14 @@ pub(super) struct Listing {
 
 #[derive(Debug)]
 struct Page {
-    /// The last backend on the page.
+    /// The last backend on this page of the backend list.
     until: Option<String>,
     last: bool,
 }
 
 impl Agent {
-    /// Returns the digest of the current backend list, with which a session can resume. Returns `None` while
-    /// the drone takes no spawns, since a resumed session would be sent spawns at once.
+    /// Returns a digest of the backend list, which lets a new session skip sending the list. Returns `None`
+    /// while the drone accepts no spawns, since such a session would be sent spawns at once.
     pub fn backends_digest(&self) -> Option<BackendsDigest> {
         (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
@@ -82,13 +82,13 @@ impl Agent {
     /// Compares the controller's cluster id with the stored one, and switches clusters if they differ.
     fn compare_clusters(&mut self, now: i64) {
         if self.cluster.keeping.is_some() {
-            // The ids are compared again once the pending write is durable.
+            // A cluster id is being written to disk. The ids are compared again once that write is durable.
             return;
         }
         match (self.cluster.session.clone(), &self.cluster.known) {
             (Some(id), Some(known)) if id != *known => {
                 warn!("this is cluster {id}, not {known}: ending the old cluster's backends first");
-                // Wait at most until the old cluster's keys have expired, even if backends remain.
+                // Wait for the old cluster's backends to end, but only until their keys have expired.
                 let own = self.backends.iter().filter_map(|(_, backend)| backend.lease);
                 let longest =
                     self.lease.and_then(|formed| own.chain([formed]).max_by_key(|lease| lease.expiry_ms));
@@ -101,7 +101,7 @@ impl Agent {
                 self.finish_move(now);
             }
             (Some(id), None) => self.keep_cluster_id(id),
-            // The controller is of the stored cluster: cancel any switch. Its terminations continue.
+            // This is the stored cluster, so cancel any switch to another. Kills in progress continue.
             (Some(_), Some(_)) => self.cluster.moving_to = None,
             (None, _) => {}
         }
@@ -141,7 +141,7 @@ impl Agent {
         self.keep_cluster_id(id);
     }
 
-    /// Drops a backend that is over, and removes its journal.
+    /// Forgets a backend that has terminated, and removes its journal.
     fn forget(&mut self, id: &str) {
         self.admission.finished(id);
         if self.remove_backend(id).is_some_and(|backend| backend.on_disk) {
@@ -149,7 +149,7 @@ impl Agent {
         }
     }
 
-    /// Returns false during a cluster change or while the outbox is full. Controllers resend ignored actions.
+    /// Returns false during a cluster change or while the outbox is full. Actions ignored then are resent.
     pub(super) fn takes_actions(&self) -> bool {
         self.cluster.moving_to.is_none() && self.cluster.keeping.is_none() && !self.outbox.is_full()
     }
@@ -162,7 +162,7 @@ impl Agent {
                 if let Some(event) = self.outbox.acknowledged(event_id)
                     && event.state.status() == BackendStatus::Terminated
                 {
-                    // The backend's earlier reports are obsolete.
+                    // The backend's termination is acknowledged, so drop its earlier reports.
                     self.outbox.forget(&event.backend_id);
                     self.forget(&event.backend_id);
                 }

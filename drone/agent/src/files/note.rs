@@ -5,7 +5,7 @@ use holdfast_types::files::{Generation, Note, SaveId};
 use serde::{Deserialize, Serialize};
 use std::time::Instant;
 
-/// The note's format version. In notes without one, `is_synced` is unreliable for an open copy.
+/// The metadata file's format version. If a file has none, its `is_synced` is unreliable for an open copy.
 const NOTE_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -14,23 +14,23 @@ pub struct WorkingCopyMeta {
     pub facts: Note,
     /// The backend that had the working copy last, or for which it was prepared.
     pub backend: String,
-    /// The backend's save interval, stored for a drone that adopts it.
+    /// The backend's save interval, stored so that a restarted drone still knows it.
     #[serde(default)]
     pub every_seconds: u32,
-    /// True if `exclude` patterns are stored beside the note.
+    /// True if the key's `exclude` patterns are stored beside this metadata file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excludes: bool,
-    /// The backend's size limits, stored for a drone that adopts it.
+    /// The size limits of the backend's files, stored so that a restarted drone still knows them.
     #[serde(default, skip_serializing_if = "KeyLimits::is_unlimited")]
     pub limits: KeyLimits,
     #[serde(default)]
     version: u32,
-    /// Nothing was written since this moment, so a sync that begins later makes the working copy durable.
+    /// A time after the working copy's last write. A file system sync that begins later makes it durable.
     #[serde(skip)]
     pub unsynced_since: Option<Instant>,
 }
 
-/// The note's fields that describe the backend that gets the working copy.
+/// The backend that gets the working copy, with the settings that are stored in the copy's metadata.
 #[derive(Debug, Clone)]
 pub struct Borrower {
     pub backend: String,

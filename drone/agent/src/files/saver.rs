@@ -18,7 +18,8 @@ use holdfast_types::planted::{Bug, planted};
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
-/// Delay of the first save if a backend started on unsaved files. A crash loop may never reach its interval.
+/// How soon a backend that started on unsaved files is first saved. It is short, since a backend that keeps
+/// crashing may never run for a whole save interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
 /// Maximum pause after failing to read the files, in multiples of the failed attempt's duration. It is
@@ -40,17 +41,17 @@ pub enum SaverEffect {
     Scan {
         is_exact: bool,
     },
-    /// Schedules a file system sync, so that an idle backend's working copy equals its last save after a
-    /// power loss, however long the kernel would have delayed writeback. The copy is not marked as synced.
+    /// Schedules a file system sync instead of waiting for the kernel's writeback. An idle backend's working
+    /// copy then still equals its last save after a power loss. The copy is not marked as synced.
     Flush,
     /// Waits for an upload that an earlier backend left running.
     JoinEarlierUpload,
-    /// Captures the copy and uploads it. Yields the `Save`, or none if the capture equals the last one.
+    /// Captures the working copy and uploads it. Yields the `Save`, or none if nothing has changed.
     Upload(SavePlan),
-    /// Records a committed save in the working copy's metadata, so that older metadata reveals a rollback.
+    /// Records a committed save in the working copy's metadata, so that a rollback of the copy is noticed.
     /// Needs no sync and never fails, since a stale value only costs a comparison with the last save.
     NoteCommit(SaveId),
-    /// Counts a failed save, and forces the next pass to write one.
+    /// Counts a failed save, and makes the next save pass write a save even if no file has changed.
     ForgetCapture,
     /// Answers the requests that wait for this save pass.
     Respond(JobResult),
@@ -92,14 +93,14 @@ pub struct Saver {
     is_damaged: bool,
     /// A file system sync has been requested since the files last changed.
     is_flushed: bool,
-    /// The copy's `may_be_unchanged` before the current upload, restored if that writes nothing.
+    /// The working copy's `may_be_unchanged` before this upload. Restored if the upload writes nothing.
     was_unchanged: bool,
     /// The number of consecutive failed save passes.
     failures: u32,
 }
 
 impl Saver {
-    /// Creates a saver, unless the working copy is not open. `is_saved` means that it equals the last save.
+    /// Returns `None` unless the working copy is open. `is_saved` means that the copy equals the last save.
     pub fn new(key: KeyConfig, copy: &WorkingCopy, is_saved: bool, now: Instant) -> Option<Self> {
         let interval = Duration::from_secs(copy.note.as_ref()?.every_seconds.max(1).into());
         Some(Self {
@@ -167,7 +168,7 @@ impl Saver {
             }
             Scan => (Read, vec![SaverEffect::Scan { is_exact: self.is_awaited }]),
             Read if !event.is_yes() => {
-                // Flush only once the files are idle, since otherwise each save would cost a sync.
+                // Sync the file system only once the files are idle, or each save would cost a sync.
                 let flushes = !self.is_awaited && !std::mem::replace(&mut self.is_flushed, true);
                 (Commit(None), if flushes { vec![SaverEffect::Flush] } else { vec![] })
             }
@@ -183,7 +184,7 @@ impl Saver {
                 if !is_ours || copy.has_forgotten(logged.record.head) {
                     return Err(Failure::Outdated);
                 }
-                // Check for a rollback: an adopted backend's copy may have been restored while no drone ran.
+                // An adopted backend's files may have been rolled back while no drone ran, so check for that.
                 let base = copy.note.as_ref().and_then(|note| note.facts.base);
                 let head = self.logged.insert(logged).record.head_id();
                 let later = head.filter(|_| copy.own_saves.is_none() && base < head);
@@ -191,7 +192,8 @@ impl Saver {
                 (Upload, Vec::from_iter(check.map(SaverEffect::Common)))
             }
             Upload if event.is_yes() => {
-                // Forget this process's saves, so that the copy is set aside despite any later writes.
+                // The working copy was rolled back. Forget which saves this process made, so that the copy is
+                // set aside even if the backend writes to it again.
                 copy.own_saves = Some(Vec::new());
                 return Err(Failure::Outdated);
             }

@@ -37,8 +37,8 @@ impl KeyStore {
         self.compare(id, dir, exclude, progress, has_same_content).await
     }
 
-    /// Returns true if `dir` differs from the save `id` and has an entry with an older mtime than in the
-    /// save. Returns false if either side is damaged.
+    /// Returns true if `dir` looks older than the save `id`: it differs, and has an entry with an older mtime
+    /// than in the save. Returns false if either side is damaged.
     pub async fn is_newer_than(
         &self,
         id: SaveId,
@@ -78,7 +78,7 @@ impl KeyStore {
     }
 }
 
-/// A comparison of a directory's tracker with the catalog to which it is attached.
+/// A function that compares a directory, as its tracker sees it, with the catalog of a save.
 type Test = fn(&mut Tracker, &mut Catalog, &Transfer) -> Result<bool>;
 
 fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
@@ -87,7 +87,7 @@ fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
     let mut has_older = false;
     catalog.each_item(|item| {
         if let (Part::Node { node: saved, .. }, Some(found)) = (item.part, found.get(&item.id)) {
-            // Some archives and file systems keep only whole seconds.
+            // Some archives and file systems keep only whole seconds, so round such a time up.
             let nanos = if found.mtime_nanos == 0 { u32::MAX } else { found.mtime_nanos };
             has_older |= (found.mtime_seconds, nanos) < (saved.mtime_seconds, saved.mtime_nanos);
         }

@@ -46,10 +46,10 @@ use std::time::{Duration, Instant};
 const STOPPED_BYTES_MAX: u64 = 16 << 20;
 /// The cost of opening a file, as the number of bytes that could be read in the same time.
 const OPEN_BYTES: u64 = 16 << 10;
-/// Up to this cost, rereading files that may have changed unnoticed is cheaper than flushing them and
+/// Up to this many bytes, rereading files that may have changed unnoticed is cheaper than flushing them and
 /// checking the writers' memory mappings.
 pub(crate) const DOUBTFUL_BYTES_MAX: u64 = 256 << 10;
-/// A larger file is read before the backend is paused only if it need not be reread during the pause.
+/// Files above this size count as large. A capture avoids reading them while the backend is paused.
 pub(crate) const SMALL_FILE_BYTES: u64 = 1 << 20;
 const ROUNDS_MAX: usize = 4;
 const STOPS_MAX: usize = 5;
@@ -60,10 +60,12 @@ const RETRY_PAUSES: [Duration; 4] =
     [Duration::ZERO, Duration::from_micros(500), Duration::from_millis(1), Duration::from_millis(2)];
 /// After this long, an attempt to capture while the backend runs is retried only if that needs no wait.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(50);
-/// If capturing a running backend fails, captures pause it at once for this multiple of the time wasted.
+/// After a failed capture of a running backend, later captures pause the backend without trying that first.
+/// This cooldown lasts this many times as long as the failed capture took.
 const COOLDOWN_FACTOR: u32 = 16;
 const COOLDOWN_MAX: Duration = Duration::from_millis(500);
-/// From this many files on, checking the writers for direct I/O is cheaper than rereading at the next save.
+/// From this many changed files on, a capture checks the writers for direct I/O, which could change a file
+/// unnoticed. With fewer files, it is cheaper to reread them at the next save.
 const TRUSTED_FILES_MIN: usize = 8;
 
 /// The outcome of an attempt to capture without stopping the backend.
@@ -85,7 +87,7 @@ pub(crate) trait Sink {
     fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()>;
 }
 
-/// Packs chunks as they are read. Without writers to keep waiting, they need not be buffered first.
+/// Packs chunks as they are read. This is for when no writer is stopped, so buffering would gain nothing.
 impl Sink for Packer {
     fn step(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes)
@@ -184,9 +186,10 @@ impl<'a> Capture<'a> {
         Ok(true)
     }
 
-    /// Captures a directory that is in use. The chunks that the catalog lacks are then in the spool.
+    /// Captures a directory that is in use. Afterwards the spool holds the chunks that the last save lacks.
     ///
-    /// Until `cooldown_until`, pauses the backend at once, so that a busy one seldom pays for both methods.
+    /// Until `cooldown_until`, it pauses the backend without first trying to capture it running. A busy
+    /// backend thus seldom pays for both methods.
     pub fn run(
         &mut self,
         writers: &dyn Writers,
@@ -268,7 +271,7 @@ impl<'a> Capture<'a> {
         let mut failure = too_long();
         for stop in 1..=STOPS_MAX {
             if stop > 1 {
-                // Only this reading ahead has low priority: the backend waits for the reads during its pause.
+                // Only reading ahead has low priority, since the paused backend waits for the other reads.
                 let sink = &mut Spooling { spool, transfer, until: None };
                 yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
             }
@@ -298,7 +301,7 @@ impl<'a> Capture<'a> {
         self.tracker.changes.unread.union(&self.tracker.changes.doubtful).copied().collect()
     }
 
-    /// Reads changed files while the writers run, until few bytes remain or a round fails to halve them.
+    /// Reads changed files while the writers run, until few bytes remain or a pass fails to halve them.
     fn read_ahead(&mut self, writers: &dyn Writers, sink: &mut dyn Sink) -> Result<()> {
         let mut last_cost = u64::MAX;
         for _ in 0..ROUNDS_MAX {
@@ -341,8 +344,8 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Captures while the writers are stopped, or returns false if they must be stopped once more.
-    /// `quiescent` gets the files to pass to [`Tracker::quiesce`].
+    /// Captures while the writers are stopped, or returns false if they must be stopped once more. Fills
+    /// `quiescent` with the files that the caller should pass to [`Tracker::quiesce`].
     fn while_stopped(
         &mut self,
         sink: &mut dyn Sink,

@@ -34,7 +34,7 @@ impl HeldManifest {
         *self.0.lock() = Hold::Closed;
     }
 
-    /// Buffers the manifest and returns its size, unless it is too large or the save has packs.
+    /// Buffers the manifest and returns its size. Returns `None` if it is too large or the save has packs.
     pub(crate) fn offer(&self, pieces: &[Bytes]) -> Option<usize> {
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         let mut hold = self.0.lock();

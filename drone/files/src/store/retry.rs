@@ -1,6 +1,6 @@
 //! The only place that retries a store's failed requests.
 //!
-//! Transient S3 failures get two quick retries. A [`RetryBudget`] retries any failure early in an outage.
+//! Transient S3 errors get two quick retries. A [`RetryBudget`] retries any error while an outage is short.
 
 use crate::store::error::{FilesError, Result};
 use holdfast_types::backoff::{Backoff, jittered};
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 /// How long an outage is retried. This is well within the time for which a proxy holds a response.
 const OUTAGE_MAX: Duration = Duration::from_secs(8);
-/// Deletions give up sooner: nothing waits for them, and a refusal must be reported.
+/// How long a failing deletion is retried. It is short, since nothing waits for one and refusals must show.
 const DELETE_OUTAGE_MAX: Duration = Duration::from_secs(3);
 /// Enough retries to hide a closed connection or a brief overload.
 const QUICK_RETRIES_MAX: u32 = 2;
@@ -43,7 +43,7 @@ impl Faults {
         self.has_worked = true;
     }
 
-    /// Returns whether to retry. `own_since` is per request, so other requests' successes can't reset it.
+    /// Returns whether to retry. `own_since` is this request's first failure, which others cannot reset.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
         let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_OUTAGE_MAX } else { OUTAGE_MAX };

@@ -19,13 +19,12 @@ use holdfast_types::files::{Save, SaveId, SaveKind};
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, HashSet};
 
-/// A save's file chunks, grouped by object.
 type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to verify chunk hashes, which requires the listing. Replicas verify whole objects instead.
+    /// Whether to verify chunk hashes, which needs the file listing. Replicas verify whole objects instead.
     pub is_verified: bool,
     pub objects_at_once: usize,
 }
@@ -39,7 +38,7 @@ pub struct Completed {
 }
 
 impl Completed {
-    /// Returns the earlier saves retained at `now_ms`, newest first. The source may lack them.
+    /// Returns the earlier saves retained at `now_ms`, newest first. The store copied from may lack them.
     pub fn history(&self, now_ms: u64, keep_ms: u64) -> Vec<SaveId> {
         retention::kept(&self.save, &self.earlier, now_ms, keep_ms).iter().map(|(save, _)| save.id).collect()
     }
@@ -96,7 +95,7 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy earlier manifests last: until the copy ends, one could be taken for the newest save.
+        // Copy older saves' manifests last: until this save's exists, one could pass for the newest.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
@@ -140,7 +139,8 @@ impl KeyStore {
 
     /// Reads a manifest, or returns `None` if it is missing, damaged or truncated.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
-        // In the built-in store, reading a missing object needs all controllers; `size` needs a majority.
+        // Ask for the size first. In the built-in store, a majority of controllers can then tell that the
+        // object is missing, whereas a read needs all of them for that.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
         match self.manifest(id).await {
             Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),
@@ -192,7 +192,8 @@ impl KeyStore {
 }
 
 impl Store {
-    /// Finds keys not in `known` with a readable manifest in a bucket or directory, at two requests per key.
+    /// Finds the keys outside `known` that have a readable manifest, at two requests per key. Works only in a
+    /// bucket or a directory.
     pub async fn other_keys(&self, known: impl Iterator<Item = KeyStore>) -> Result<Vec<KeyStore>> {
         let Some(bucket) = &self.bucket else { return Ok(Vec::new()) };
         let known: HashSet<String> = known.map(|key| key.folder.path()).collect();

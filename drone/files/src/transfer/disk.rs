@@ -115,7 +115,7 @@ pub(crate) fn shown(path: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&path[path.len().saturating_sub(SHOWN_BYTES_MAX)..]))
 }
 
-/// Opens the directories of a tree with one descriptor, whatever their depth.
+/// Opens the directories of a tree, holding only one descriptor however deep they are.
 pub(crate) struct Cursor<'a> {
     root: BorrowedFd<'a>,
     open: Option<(u32, OwnedFd)>,
@@ -143,7 +143,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Calls `visit` for each entry below `dir`. If it returns true, enters the entry and then calls `leave`.
+/// Calls `visit` for each entry below `dir`. If that returns true, descends into it, then calls `leave`.
 ///
 /// Depth is unlimited, so the walk goes back up through `..` and checks that it arrives where it came from.
 fn walk(
@@ -173,7 +173,7 @@ fn walk(
     }
 }
 
-/// Chowns `dir`, and the entries with the same owner, to `uid` and `gid`, unless `uid` is 0 or owns `dir`.
+/// Gives `dir` and its owner's entries to `uid` and `gid`. Does nothing if `uid` is 0 or already owns `dir`.
 ///
 /// Blocks, and follows no link. `dir` itself is changed last, so an interrupted call can be retried.
 pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
@@ -209,15 +209,15 @@ fn give_entries(root: OwnedFd, uid: u32, gid: u32, is_given: impl Fn(u32) -> boo
     Ok(())
 }
 
-/// Removes `dir`, if it exists, whatever its depth and modes. Blocks, follows no link, and fails at a mount.
+/// Removes `dir` if it exists, whatever its depth and modes. Blocks, follows no link, and fails at a mount.
 pub fn remove_tree(dir: &Path) -> io::Result<()> {
     let is_root = rustix::process::geteuid().is_root();
     // Unlinks a non-directory. For a directory, makes it accessible and returns true.
     let unlink = |dir: BorrowedFd<'_>, name: &[u8]| match fs::unlinkat(dir, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => Ok(false),
         Err(Errno::ISDIR) => {
-            // Root skips `chmod`, which it does not need and which would follow a swapped-in link. Errors are
-            // ignored, since another user's directory may be accessible anyway.
+            // Skip `chmod` as root: it is not needed, and would follow a symlink swapped in meanwhile. Ignore
+            // its errors, since another user's directory may be accessible anyway.
             if !is_root {
                 let _ = fs::chmodat(dir, name, Mode::RWXU, AtFlags::empty());
             }

@@ -104,7 +104,7 @@ impl KeyStore {
         });
         // Without the box, the compiler cannot prove that this future is `Send`.
         written.boxed().await?;
-        // Go in reverse, so that children come before a directory whose mode may block access.
+        // Set attributes in reverse order, children first, since a directory's mode may block access to them.
         blocking(move || {
             target.each_entry((0..target.tree.entries.len() as u32).rev(), Target::set_attributes)
         })
@@ -116,7 +116,7 @@ struct Target {
     key: KeyStore,
     path: PathBuf,
     root: OwnedFd,
-    /// The save's tree. Once the entries exist, it has only the extents to download, sorted by location.
+    /// The save's tree. Once the files exist, it keeps only the extents to download, sorted by location.
     tree: Tree,
     first_entries: Vec<Option<u32>>,
     transfer: Arc<Transfer>,
@@ -201,7 +201,8 @@ impl Target {
         Ok(open_in(dir, self.tree.name(entry), OFlags::WRONLY)?.into())
     }
 
-    /// Writes the manifest object's own file data if `prefix`, its fetched start, has it. Frees `prefix`.
+    /// Writes the file data that is stored in the manifest object, as far as it lies in `prefix`, the part of
+    /// that object that is already downloaded. Frees `prefix`.
     fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
         let Some((prefix, _permit)) = prefix else { return Ok(()) };
         let manifest = ObjectName { save: id, part: 0 };
@@ -239,14 +240,14 @@ impl Target {
         if node.kind != Kind::Symlink {
             let set = |mode| fs::chmodat(dir, name_or_dot, mode, AtFlags::empty());
             let mode = Mode::from_raw_mode(node.mode);
-            // Retry without setgid, which systemd's `RestrictSUIDSGID=` refuses on directories too.
+            // Retry without the setgid bit, which systemd's `RestrictSUIDSGID=` forbids even on directories.
             set(mode)
                 .or_else(|error| if error == Errno::PERM { set(mode - Mode::SGID) } else { Err(error) })?;
         }
         let uid = Some(Uid::from_raw(node.uid));
         let gid = Some(Gid::from_raw(node.gid));
         match fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH) {
-            // Keep the current owner if this process is not root, or its user namespace lacks the id.
+            // Keep the current owner if this process is not root, or its user namespace lacks the saved one.
             Err(Errno::PERM | Errno::INVAL) => Ok(()),
             result => result,
         }

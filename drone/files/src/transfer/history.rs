@@ -1,8 +1,8 @@
 //! Finds a key's saves in the store.
 //!
-//! Each manifest lists the earlier saves that it retains. If it is damaged or missing, the list of the newest
-//! readable manifest before it is used. This fallback must not cross a deletion, so a deletion has a second
-//! object, its *marker*. A key only goes back to a save found this way if an operator names it.
+//! Each manifest lists the earlier saves that it retains. If a manifest is damaged or missing, the list in
+//! the newest readable one before it is used. This fallback must not cross a deletion, so a deletion has a
+//! second object, its *marker*. A key only goes back to a save found this way if an operator names it.
 
 use crate::format::retention;
 use crate::store::KeyStore;
@@ -18,7 +18,8 @@ pub(crate) fn deletion_marker(save: SaveId) -> ObjectName {
     ObjectName { save, part: u32::MAX }
 }
 
-/// Returns the saves with a manifest or marker in `listing`. Some manifests remain only for their blocks.
+/// Returns the saves with a manifest or deletion marker in `listing`. Some may be incomplete: a manifest can
+/// be kept only because a later save uses the blocks in it.
 pub(crate) fn saves_in(listing: &[(ObjectName, u64)]) -> BTreeSet<SaveId> {
     let objects = listing.iter().map(|(object, _)| *object);
     objects.filter(|it| it.part == 0 || *it == deletion_marker(it.save)).map(|it| it.save).collect()
@@ -30,8 +31,8 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Returns true if `older` is a late upload by a lost drone, newer than the save that `next` resumed from. A
-/// resume has the `as_of_ms` of that save.
+/// Returns true if a lost drone uploaded `older` late, so that the key resumed without it in `next`. A resume
+/// has the `as_of_ms` of the save that it resumed from, so such an upload is newer than that.
 fn is_abandoned_upload(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }
@@ -77,7 +78,7 @@ impl KeyStore {
         Ok(std::iter::once(*first).chain(kept.filter(|save| present.contains(&save.id))).collect())
     }
 
-    /// Omits saves with missing objects: a backup may have an old manifest only for the file data in it.
+    /// Omits saves with missing objects. A backup may keep a manifest only because later saves use its data.
     pub async fn without_incomplete(&self, saves: &[Save]) -> Result<Vec<Save>> {
         let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
         let mut complete = Vec::new();
@@ -91,7 +92,7 @@ impl KeyStore {
         Ok(complete)
     }
 
-    /// Returns the save `head` and the earlier saves that it lists, newest first, working around damage.
+    /// Returns the save `head` and the earlier ones that it lists, newest first. Tolerates damaged manifests.
     pub(crate) async fn lineage(&self, head: SaveId, logged_head: Option<Save>) -> Result<Vec<Save>> {
         match self.manifest(head).await {
             Err(FilesError::Damaged(_)) => {}

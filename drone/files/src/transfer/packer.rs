@@ -10,9 +10,9 @@ use futures::executor::block_on;
 use std::sync::Arc;
 use zstd::bulk::Compressor;
 
-/// A listing counts as large once this many names and blocks have been read for it.
+/// A save's file listing counts as large once this many names and blocks have been read for it.
 const SMALL_LISTING_STEPS: usize = 16_000;
-/// The memory reserved for a large listing of unknown size. The budget fits three, two per namespace.
+/// Memory reserved for a large file listing. The budget fits three such listings, at most two per namespace.
 const LARGE_LISTING_BYTES: usize = 10 << 20;
 const COMPRESSED_BYTES_MIN: usize = 128;
 
@@ -53,7 +53,7 @@ impl Packer {
         if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// Counts a name or block of a full save. Once the listing is large, waits for memory for it.
+    /// Counts a name or block in a full save's file listing. Waits for memory once the listing is large.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
         if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {
@@ -63,7 +63,7 @@ impl Packer {
         self.step(bytes)
     }
 
-    /// Appends `data` to the current pack, unless the inventory has it. Returns its location.
+    /// Appends `data` to the current pack, unless `inventory` shows that it is stored. Returns its location.
     pub fn store(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<Chunk> {
         if let Some(chunk) = inventory.find(&hash) {
             return Ok(chunk);
@@ -78,7 +78,7 @@ impl Packer {
         let (pack, slot) = match self.pack.take() {
             Some(open) => self.pack.insert(open),
             None => {
-                // Start with the private buffer, so that small saves never wait for shared memory.
+                // The first pack uses the save's own buffer, so small saves never wait for shared memory.
                 let bytes = if self.last_sent.part == 0 { OWN_BUFFER_BYTES } else { PACK_BYTES };
                 let permit = block_on(self.transfer.reserve(bytes))?;
                 let ObjectName { save, part } = self.last_sent;

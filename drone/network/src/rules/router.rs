@@ -17,16 +17,16 @@ pub const OPEN_PORTS: &str = "open_ports";
 /// The router's end of its link to the machine.
 pub const UPLINK: &str = "uplink";
 
-/// The group of links whose backends may open no connection. Every new link is in it.
+/// The group of network links whose backends may open no connection. Every new link starts in it.
 pub const GROUP_CLOSED: u32 = 0;
-/// The group of links that are about to be deleted.
+/// The group of network links that are about to be deleted.
 pub const GROUP_DELETED: u32 = 1;
-/// The group of links with the default outbound rules. Each higher group adds an egress allowlist.
+/// The group of network links with the default outbound rules. Each higher group has an egress allowlist.
 pub const GROUP_INTERNET: u32 = 2;
 
-/// Backends' packets to possible backend ports get this hop limit, and drones refuse such packets. Filtering
-/// by address is not enough: a backend uses its machine's address, which is admitted if a proxy runs there,
-/// and a newly joined machine is not yet blocked. Other systems start with a hop limit of 64 or more.
+/// The hop limit that marks packets from a backend to a port that another backend may use. Drones refuse such
+/// packets; other systems start at 64 or more. Filtering by address is not enough: a backend uses its
+/// machine's address, which is admitted if a proxy runs there, and a newly joined machine is not yet blocked.
 const BACKEND_HOP_LIMIT: u8 = 32;
 const BACKEND_PORT_MIN: u16 = 20_000;
 
@@ -153,7 +153,7 @@ pub fn egress(group: u32, destinations: &[Destination]) -> String {
     )
 }
 
-/// Returns a script that replaces the sets of this machine's addresses, and the cluster's if they are known.
+/// Returns an nftables script that sets this machine's addresses, and the cluster's if they are known.
 pub fn addresses(own: &BTreeSet<IpAddr>, cluster: Option<&ClusterAddresses>) -> String {
     let plain = |ip: IpAddr| (ip, ip.to_string());
     let own = replace("own", own.iter().copied().map(plain).collect());

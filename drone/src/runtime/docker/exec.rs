@@ -25,8 +25,8 @@ use tracing::debug;
 /// Polling intervals for a command's start and exit, since the engine announces neither.
 const START_POLL: Duration = Duration::from_millis(10);
 const EXIT_POLL_MAX: Duration = Duration::from_secs(1);
-/// An unlikely detach sequence. The engine always scans terminal input for one and holds back its first key,
-/// so the default (Ctrl-P, Ctrl-Q) would interfere when the drone cannot write to the terminal directly.
+/// A key sequence that nobody types. The engine always scans terminal input for a sequence that detaches, and
+/// delays its first key. The default (Ctrl-P, Ctrl-Q) would thus disturb input sent through the engine.
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-],ctrl-_,h,o,l,d,f,a,s,t";
 
 async fn inspect_until(

@@ -57,7 +57,7 @@ impl ExecStream {
     async fn read(&mut self) -> io::Result<Vec<u8>> {
         loop {
             let buffered = match self.from.fill_buf().await {
-                // Treat a reset as the end: the engine has closed the connection with input unread.
+                // Treat a reset as the end of the output: it means that the engine closed with input unread.
                 Err(e) if e.kind() == io::ErrorKind::ConnectionReset => &[],
                 buffered => buffered?,
             };

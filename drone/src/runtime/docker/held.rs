@@ -21,7 +21,7 @@ pub(super) struct HeldContainer<'a> {
 }
 
 impl<'a> HeldContainer<'a> {
-    /// Creates the tracker, and a watch on whether the container is running.
+    /// Also returns a channel that tells whether the container is running.
     pub(super) fn new(
         engine: &'a Engine,
         container: &'a str,
@@ -32,7 +32,8 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Enables `docker cp` if the engine is Docker. On others, the missing mount that breaks it blocks restarts.
+/// Enables `docker cp`, which fails while the start permit's mount is missing. Only Docker has another way to
+/// block a restart, so with other engines the mount stays missing.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {
@@ -53,7 +54,7 @@ impl Held for HeldContainer<'_> {
                     return None;
                 }
                 self.seen = matches!(Init::open(self.container, *pid), Ok(Some(_)));
-                // Remote connections arrive through NAT, and show only in the container's tables.
+                // Remote connections arrive through NAT, so they appear only in the container's TCP tables.
                 Some(Observation::ConnectionsAt(ScanTarget {
                     pid: Some(*pid),
                     port: holdfast_api::drone::CONTAINER_PORT,

@@ -10,7 +10,7 @@ pub(super) const BACKEND: &str = "io.holdfast.backend";
 const KEY_NAME: &str = "io.holdfast.key.name";
 const KEY_NAMESPACE: &str = "io.holdfast.key.namespace";
 const TOKEN: &str = "io.holdfast.token";
-/// The label with the boot id at the container's creation. No guard survives a reboot.
+/// The label with the boot id at the container's creation. If the id has changed, the guard is gone.
 const BOOT_ID: &str = "io.holdfast.boot-id";
 /// The label with the backend's directory, which holds the guard's lock and the container's start permit.
 const DIR: &str = "io.holdfast.dir";
@@ -39,7 +39,6 @@ impl Owner {
         .into()
     }
 
-    /// Returns the engine's list filter for this owner's containers.
     pub(super) fn filter(&self) -> HashMap<String, Vec<String>> {
         let labels = vec![format!("{CLUSTER}={}", self.cluster), format!("{DRONE}={}", self.drone)];
         HashMap::from([("label".to_owned(), labels)])

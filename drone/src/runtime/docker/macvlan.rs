@@ -38,7 +38,7 @@ pub(super) async fn ensure(docker: &Docker, trunk: &Trunk) -> Result<(), EngineE
         } else if name == trunk.parent {
             remove(docker, &id).await.or_else(|e| if is_not_found(&e) { Ok(()) } else { Err(e) })?;
         } else {
-            // Remove other stale networks, whose subnet may overlap ours. This fails if they have containers.
+            // Remove other stale networks, whose subnet may overlap ours. Those with containers stay.
             let _ = docker.remove_network(&id).await;
         }
     }
@@ -67,7 +67,7 @@ fn link_identity(name: &str) -> io::Result<Option<String>> {
 async fn remove(docker: &Docker, network: &str) -> Result<(), EngineError> {
     let endpoints = docker.inspect_network(network, None).await?.containers.unwrap_or_default();
     for container in endpoints.into_values().filter_map(|endpoint| endpoint.name) {
-        // Ignore errors: the container may have just exited, and otherwise the removal fails below.
+        // Ignore errors: the container may have exited. If it is still attached, the removal below fails.
         let _ = docker
             .disconnect_network(network, NetworkDisconnectRequest { container, force: Some(true) })
             .await;

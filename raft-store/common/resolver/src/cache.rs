@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long to wait for a lookup before using cached addresses. With a healthy name server, a connection thus
-/// never goes to a stale address, which may belong to another machine.
+/// How long to wait for a lookup before using cached addresses. A healthy name server responds sooner, so no
+/// connection goes to a stale address, which may belong to another machine.
 const GRACE: Duration = Duration::from_millis(100);
-/// A lookup that takes longer is logged.
+/// A DNS lookup that takes longer than this is logged.
 const SLOW: Duration = Duration::from_secs(1);
 /// Maximum number of cached names, and therefore of lookup threads.
 const NAMES_MAX: usize = 256;

@@ -97,8 +97,8 @@ pub fn expiry(path: &Path) -> Option<SystemTime> {
 
 fn not_after(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     let certificate = ParsedCertificate::try_from(certificate).ok()?;
-    // rustls reveals `not_after` only in an expiry error, so verify at the end of time. It checks expiry
-    // before it looks for a CA.
+    // rustls reveals `not_after` only in an expiry error, so provoke one by verifying at the latest possible
+    // time. This needs no CA, because rustls checks the expiry first.
     let never = UnixTime::since_unix_epoch(Duration::MAX);
     match verify_server_cert_signed_by_trust_anchor(&certificate, &RootCertStore::empty(), &[], never, &[]) {
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {

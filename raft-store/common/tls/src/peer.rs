@@ -74,7 +74,7 @@ impl fmt::Debug for PeerTls {
 }
 
 impl PeerTls {
-    /// Reads the files. A reload keeps the old ones if peers would accept those and refuse the new ones.
+    /// Reads the TLS files. A later reload is rejected if peers would refuse the new files but not the old.
     pub fn load(files: PeerFiles) -> Result<Self, TlsError> {
         let watched = vec![files.certificate.clone(), files.key.clone(), files.ca.clone()];
         let path = files.certificate.clone();
@@ -84,7 +84,7 @@ impl PeerTls {
         sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
             let names = shared_names.lock().clone();
             match new.verify(&names) {
-                // Reject the new files only if the old ones pass, since peers may trust other CAs.
+                // Peers may trust other CAs, so a failed check counts only if the old files pass it.
                 Err(error) if old.verify(&names).is_ok() => {
                     let why = explain(&error).unwrap_or_default();
                     Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))

@@ -20,7 +20,7 @@ where
     if *added == A::default() { Ok(()) } else { (MARK, added).encode(encoder) }
 }
 
-/// Decodes the added fields and the first byte of the existing field, which it returns as a `bool`.
+/// Decodes the added fields. Also returns, as a `bool`, the first byte of the field that follows them.
 pub(crate) fn decode_added<A, D>(decoder: &mut D) -> Result<(A, bool), DecodeError>
 where
     A: Decode<D::Context> + Default + PartialEq,
@@ -32,7 +32,8 @@ where
     }
     if found == MARK {
         let added = A::decode(decoder)?;
-        // Reject encoded defaults: they would pass the format level check, but fail on older programs.
+        // Reject added fields that are encoded although all have their defaults. Such a value would pass the
+        // format level check, but older programs could not decode it.
         if added != A::default() {
             return Ok((added, bool::decode(decoder)?));
         }

@@ -13,7 +13,7 @@ pub use crate::quantity::parse_duration_ms;
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
 /// The time allowed for killing a backend. For a ttl below 40 s, a twentieth of the ttl is allowed instead.
 pub const KILL_MS_MAX: u64 = 2_000;
-/// The minimum time left for killing a backend before its key expires, from [`BACKEND_TTL_MS_MIN`] upwards.
+/// The minimum time left to kill a backend before its key expires, for ttls from [`BACKEND_TTL_MS_MIN`] up.
 const KILL_MS_MIN: u64 = 1_000;
 /// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any failover (invariant 11).
 pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
@@ -49,13 +49,13 @@ impl Default for LeaseConfig {
 }
 
 impl LeaseConfig {
-    /// The values of durations omitted from the text form. They must not change, since flags are compared
-    /// with the cluster's stored lease.
+    /// The defaults for durations that a lease flag omits. They must not change, or an unchanged flag would
+    /// no longer match the cluster's stored lease.
     pub const OMITTED: Self =
         Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 
-    /// Returns the timeline for a key's own ttl: renewal at 1/6 of it, SIGTERM at 4/6, and SIGKILL at 5/6, or
-    /// earlier below 13 s to leave time for the kill. Keys store only the ttl, so this rule must not change.
+    /// Returns the timeline for a key's own ttl: renewal at 1/6, SIGTERM at 4/6, and SIGKILL at 5/6. For a
+    /// ttl below 13 s, SIGKILL is earlier so it can finish. Keys store only the ttl, so never change this.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let (ttl_ms, rho) = (ttl_ms.min(EXPIRY_MS_MAX), CLOCK_RATE_TOLERANCE_PERCENT);
         let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);
@@ -73,7 +73,7 @@ impl LeaseConfig {
         own_ttl_ms.map_or(self, Self::of_ttl)
     }
 
-    /// Checks that `max_ttl_ms` is a valid ceiling for a cluster with this default timeline.
+    /// Checks that the cluster's ttl limit `max_ttl_ms` is between this default lease's expiry and 24 hours.
     pub fn check_max_ttl(&self, field: &'static str, max_ttl_ms: u64) -> Result<(), FieldError> {
         if (self.expiry_ms..=EXPIRY_MS_MAX).contains(&max_ttl_ms) {
             return Ok(());

@@ -20,7 +20,7 @@ pub enum PendingAction {
         /// The drone's clock at its last heartbeat before the key was acquired. A Plane drone counts its
         /// deadlines from this value. A Holdfast drone gets the same instant on its current process's clock.
         local_time_ms: i64,
-        /// The cluster time of the heartbeat in `local_time_ms`. The spawn expires `soft_terminate_ms` later.
+        /// The cluster time that matches `local_time_ms`. The spawn expires `soft_terminate_ms` later.
         heartbeat_at_ms: u64,
         /// The lease durations when the key was acquired.
         lease: LeaseConfig,
@@ -35,9 +35,9 @@ pub enum PendingAction {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum SpawnTarget {
-    /// Any session of one incarnation of a Holdfast drone, which never starts a backend twice.
+    /// Send the spawn to any session of this run of a Holdfast drone, which never starts a backend twice.
     Incarnation(String),
-    /// One session of a Plane drone. The spawn is sent once, since Plane may start a backend twice.
+    /// Send the spawn once, to this session of a Plane drone. Plane could otherwise start the backend twice.
     Session {
         session: String,
         /// The IP address of the session for which the key was acquired. Later sessions must match it.

@@ -57,7 +57,7 @@ pub(crate) fn request_termination(
     if backend.state().status() == BackendStatus::Terminated {
         return Ok(false);
     }
-    // Cancel a pending idle termination first, because the drone is free to ignore it.
+    // A pending idle termination cannot stand in for this one, since the drone may ignore it. Cancel it.
     cancel_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));
@@ -143,8 +143,8 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> R
             let what = "the number of revoked users of this backend".to_owned();
             return Ok(Outcome::Refused(Refusal::Full(what)));
         }
-        // Dropping the oldest revocation would make its tokens valid again, so widen it to all users. Their
-        // tokens of that age have expired anyway, if they had the default lifetime.
+        // Dropping the oldest revocation would make its tokens valid again, so widen it to all users. Other
+        // users' tokens of that age have expired anyway, if they had the default lifetime.
         revocations.drain(..oldest);
         Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
     }

@@ -29,12 +29,11 @@ pub impl<R: ReadState> View<R> {
         Ok(Some((id, self.known_drone(id)?)))
     }
 
-    /// Returns the record that an operator declared the drone `name` lost, if there is one.
+    /// Returns the record of an operator's declaration that the drone `name` is lost, if there is one.
     fn lost_drone(&self, cluster: &str, name: &str) -> Result<Option<LostDroneRecord>, StateError> {
         self.read(Table::LostDrones, &row_keys::pair(cluster, name))
     }
 
-    /// Returns up to `limit` records of lost drones, with their row keys.
     fn lost_drones(&self, limit: usize) -> Result<Vec<(Vec<u8>, LostDroneRecord)>, StateError> {
         let rows = self.0.scan(Table::LostDrones, &[], None, limit)?;
         rows.into_iter().map(|(key, record)| Ok((key, decode(&record)?))).collect()
@@ -60,7 +59,7 @@ pub impl<R: ReadState> View<R> {
         let start = row_keys::timed(since_ms.saturating_sub(HEARD_REINDEX_MS), &[]);
         each_row(&self.0, Table::DronesHeard, start, None, |entry, _| {
             let id = drone_of(Table::DronesHeard, entry)?;
-            // The drone may have been swept since the index row was read.
+            // The drone's record may have been deleted since the index row was read.
             if let Some(drone) = self.drone(id)? {
                 look(id, drone);
             }
@@ -108,7 +107,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// Returns the [`Demand`] that a key with the default ttl makes on drones. `None` in an unformed cluster.
+    /// Returns what a key with the default ttl requires of a drone, or `None` if the cluster is not formed.
     fn demand(&self) -> Result<Option<Demand>, StateError> {
         let level = self.format_level()?;
         Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))

@@ -47,7 +47,7 @@ extensible!(RunOptions {
     code: FORMAT_LEVEL_CODE,
 });
 
-/// The first field of the typed encoding. The older encoding has its JSON there, which is never empty.
+/// Marks the typed encoding, as its first field. The older encoding has its JSON there, which is never empty.
 const TYPED_MARK: &str = "";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl Launch {
         }
     }
 
-    /// Sets the key's variables. Only the typed encoding stores them, which templates with `key_env` use.
+    /// Sets the key's variables. Only the typed encoding stores them, so templates with `key_env` use it.
     #[must_use]
     pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
         self.options.key_env = key_env;
@@ -113,7 +113,7 @@ impl Launch {
         self
     }
 
-    /// Copies `egress` from `other`. A change switches from the JSON encoding, which lacks the field.
+    /// Copies `egress` from `other`. A change switches to the typed encoding, since JSON lacks the field.
     #[must_use]
     pub fn with_egress_of(mut self, other: &Self) -> Self {
         self.is_typed |= self.options.egress != other.options.egress;

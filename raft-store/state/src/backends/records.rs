@@ -33,9 +33,9 @@ pub enum Presence {
     /// A Plane drone did not acknowledge the spawn, which is not resent. Connects wait until the key is free,
     /// unless the drone reports that the backend is alive after all.
     Doubtful,
-    /// The drone did not list the backend and the spawn is not resent, or the backend ended but a Plane drone
-    /// may start it again. The key is not renewed, and connects wait until it is free. If the drone reports
-    /// the backend alive, the drone is ordered to kill it.
+    /// Either the drone did not list the backend and the spawn is not resent, or the backend has ended but a
+    /// Plane drone may start it again. The key is not renewed, and connects wait until it is free. If the
+    /// drone reports the backend alive, the drone is ordered to kill it.
     Leaving,
 }
 
@@ -45,7 +45,6 @@ pub struct BackendRecord {
     pub key: KeyConfig,
     pub cluster: String,
     pub drone: BackendDrone,
-    /// The caller chose the backend's id.
     pub id_supplied: bool,
     pub token: u64,
     /// Each state with its time, oldest first. The status only advances, so there are at most eight.
@@ -62,18 +61,19 @@ pub struct BackendRecord {
     pub terminate_action: Option<(u64, u32)>,
     /// The latest reports about the backend's connections. `None` without `max_idle_seconds`.
     pub activity: Option<ActivityRecord>,
-    /// The backend's time in the index `backend_ends`: [`Self::ends_at_ms`] as of the last write.
+    /// The time under which the index `backend_ends` lists the backend: [`Self::ends_at_ms`] when written.
     pub end_indexed_at_ms: Option<u64>,
     /// The key's consecutive [failed starts](Self::failed_to_start), including this one once it has ended.
     pub failed_starts: u32,
     /// The key's own ttl, fixed for the backend's life. `None` means the cluster's default.
     pub ttl_ms: Option<u64>,
     pub template: Option<BackendTemplate>,
-    /// `None` if the backend was scheduled below format level 3.
+    /// The record of the backend's start. `None` if it was scheduled below format level 3.
     pub start: Option<StartRecord>,
     /// The sequence number of the backend's last change to its key's alarm.
     pub alarm_sequence: Option<u64>,
-    /// The time of the alarm that started this backend, once the backend moved or deleted it. Needs `files`.
+    /// The time of the alarm that started this backend. Set when the backend moves or deletes that alarm, and
+    /// only if the backend has files.
     pub ended_alarm_ms: Option<u64>,
     /// The save that holds the template's code. It stays pinned until the backend has terminated.
     pub code: Option<SaveId>,
@@ -110,12 +110,11 @@ pub struct BackendAccess {
     /// The secret that proves to the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
-    /// Revoked users, oldest first. [`crate::backends::REVOKED_USERS_MAX`] limits the named ones.
+    /// Revoked users, oldest first. There are at most [`crate::backends::REVOKED_USERS_MAX`] individual ones.
     pub revocations: Vec<Revocation>,
 }
 
 impl BackendAccess {
-    /// Returns true if the tokens that `user` got at log index `issued_index` are revoked.
     pub fn is_revoked(&self, user: &str, issued_index: u64) -> bool {
         self.revocations.iter().any(|revocation| {
             issued_index < revocation.index
@@ -163,9 +162,8 @@ impl BackendRecord {
             )
     }
 
-    /// Returns when the backend reaches a time limit or its delayed soft termination. Returns `None` if it
-    /// has neither or is already ending. An idle termination can be cancelled, so it does not count as
-    /// ending.
+    /// Returns when the backend reaches a time limit or its delayed soft termination, unless it has neither
+    /// or is already ending. An idle termination can be cancelled, so it does not count as ending.
     pub fn ends_at_ms(&self) -> Option<u64> {
         if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
             return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
@@ -235,7 +233,6 @@ impl BackendRecord {
         }
     }
 
-    /// Describes why the backend ended, for messages to users.
     pub fn cause_of_end(&self) -> String {
         match self.state() {
             BackendState::Terminated { message: Some(message), .. } => message.clone(),
@@ -280,18 +277,18 @@ pub struct SubdomainRecord {
     pub namespace: String,
     /// The fencing token of the first backend that used the subdomain.
     pub first_token: u64,
-    /// Whether a caller confined to `namespace` has started a backend with the subdomain.
+    /// Whether a caller whose token is limited to `namespace` has started a backend with the subdomain.
     pub is_confined: bool,
     /// The number of backend records that use the subdomain.
     pub backends: u64,
-    /// When the reservation expires, which is its time in `supplied_ends`. `None` while `backends` > 0.
+    /// When the subdomain becomes free, as indexed in `supplied_ends`. `None` while `backends` > 0.
     pub forget_at_ms: Option<u64>,
 }
 
 /// The drone's last report of a backend's connections (its activity notice), and a proxy's last keep-alive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityRecord {
-    /// The drone process that sent the last activity notice, or empty. `activity_id` counts per process.
+    /// The drone process that sent the last activity notice, or empty. Each has its own `activity_id`s.
     pub incarnation: String,
     /// The activity notice's sequence number. A notice that arrives out of order is ignored.
     pub activity_id: i64,
@@ -301,7 +298,6 @@ pub struct ActivityRecord {
     pub kept_alive_at_ms: Option<u64>,
 }
 
-/// The template that a backend was started from.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct BackendTemplate {
     pub name: String,

@@ -22,7 +22,7 @@ pub struct ChecksumReports<'a> {
     pub others: &'a BTreeMap<u64, Published>,
 }
 
-/// A replica's conclusion about its own checksums.
+/// A replica's conclusion after comparing its state checksums with those of the other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// Too few checksums are known for a verdict, and none of them conflict.
@@ -107,7 +107,7 @@ pub fn compare(known: &ChecksumReports<'_>) -> Comparison {
     Comparison { verdict, differing, agreed }
 }
 
-/// Judges a log index whose checksums have no majority: `Undecided` if `missing` voters could make one.
+/// Judges a log index at which no checksum has a majority: `Undecided` if `missing` voters could form one.
 fn judge(
     voters: &[BTreeSet<u64>],
     index: u64,
@@ -126,7 +126,8 @@ fn judge(
     }
 }
 
-/// Chooses which disputed log index to show the operator: splits first, then the longest retained checksum.
+/// Ranks disputed log indexes, to show the operator the highest. A split ranks above an undecided index. Next
+/// come indexes with more trailing zero bits, whose checksums are retained longer.
 fn weight(contested: &Verdict) -> (bool, u32, u64) {
     match contested {
         Verdict::Split { index, .. } => (true, index.trailing_zeros(), *index),
@@ -135,7 +136,6 @@ fn weight(contested: &Verdict) -> (bool, u32, u64) {
     }
 }
 
-/// Formats a checksum as 16 hexadecimal digits, for logs, metrics and the command line.
 pub fn show_value(value: u64) -> String {
     format!("{value:016x}")
 }

@@ -51,7 +51,7 @@ impl FromDrone {
         }
     }
 
-    /// Returns the command's share of [`crate::drones::BATCH_ITEMS_MAX`]: its items, plus one.
+    /// Returns how much the command counts towards [`crate::drones::BATCH_ITEMS_MAX`]: its items, plus one.
     pub fn items(&self) -> usize {
         1 + match self {
             Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),
@@ -80,14 +80,14 @@ pub struct RegisterDrone {
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
-    /// Take the name even from a recently active incarnation, because the proposer found its session dead.
+    /// Take over the drone's name even if its last process was recently active, since that session is dead.
     pub take_over: bool,
     pub offer: Offer,
     pub version: String,
     pub git_hash: String,
     /// The drone supports keys with their own ttl.
     pub own_leases: bool,
-    /// The digest of the drone's backends, only with `own_leases`. If it matches the drone's record, the
+    /// The digest of the drone's backends, sent only with `own_leases`. If it matches the drone's record, the
     /// drone need not send a list of its backends ([`crate::drones::Listing`]).
     pub digest: Option<BackendsDigest>,
     pub condition: DroneCondition,

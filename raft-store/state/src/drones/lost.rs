@@ -6,8 +6,9 @@
 //! - The drone's session ends, so its reports, lists, heartbeats and acknowledgements are ignored.
 //! - Renewals are not tied to a session, but are refused because the backends have terminated.
 //! - The drone gets no backend from an acquisition in flight, and no undelivered spawn.
-//! - The incarnation never registers again. A restarted Holdfast drone has a new one: it lists its backends,
-//!   and is ordered to kill them. Plane drones have none, so they are refused until the operator allows it.
+//! - The lost process (its incarnation) never registers again. A restarted Holdfast drone is a new
+//!   incarnation: it lists its backends, and is ordered to kill them. Plane drones have no incarnations, so
+//!   they are refused until the operator allows them.
 //!
 //! One log entry frees a bounded number of keys. The drone's name stays blocked until all are free, because a
 //! restarted drone would adopt the remaining backends.
@@ -33,7 +34,7 @@ pub(crate) fn declare_drone_lost(
     let mut lost = cx.view().lost_drone(cluster, name)?.unwrap_or_default();
     let is_known = lost.names(incarnation);
     if drone.incarnation != incarnation {
-        // A retried request must not affect the drone's next incarnation.
+        // The drone has restarted. A retried request must not declare its new process lost.
         return Ok(match is_known {
             true => Outcome::Drained { updated: false, remaining: 0 },
             false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),

@@ -1,5 +1,5 @@
-/// Maximum number of records of each kind that one sweep entry deletes.
+/// Maximum number of expired records of each kind that one log entry deletes.
 pub const SWEEP_RECORDS_MAX: usize = 512;
 /// The soft limit on idempotency records. Beyond it, only connects with a generated key name get one, since a
-/// retry would otherwise start a second backend. At format level 1, those and locks are refused instead.
+/// retry would start a second backend. At format level 1, such connects and locks are refused instead.
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;

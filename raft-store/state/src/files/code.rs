@@ -6,7 +6,7 @@
 //!
 //! Only a commit pins a save, a version can use only a pinned save, and a release keeps the saves that
 //! versions or backends use. Nobody holds the reserved key. An upload or deletion instead stores its fencing
-//! token in the record's `pause` field, so the next upload fences both.
+//! token in the record's `pause` field, so a new upload fences off any earlier upload or deletion.
 
 use super::changes::{OnChange, change_files};
 use super::checkpoints::{announce_checkpoints, schedule_collection};
@@ -65,7 +65,7 @@ pub(super) fn apply_code(
         CodeAction::Release => release_code(cx, template, &mut record)?,
     }
     if record.generation == Generation::default() && record.checkpoints.pause.is_none() {
-        // No upload was ever committed, so the record is in no index and no count.
+        // No upload was ever committed, so no index or count needs updating when the record is deleted.
         cx.txn.delete(Table::Files, row_keys::pair(&key.namespace, &key.name));
     } else if stored.as_ref() != Some(&record) {
         put_files(cx, &key, stored.as_ref(), &record);

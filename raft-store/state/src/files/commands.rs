@@ -15,7 +15,7 @@ pub enum ReplicasCommand {
         member: u64,
         directory: Option<DirectoryId>,
         /// The Raft voter sets, as the member saw them after the format level was raised. Used only if the
-        /// replicas' record has no voters yet, in which case they have not changed since.
+        /// replicas' record has no voters yet. They are then current, as any change would have been recorded.
         voters: Vec<Vec<u64>>,
     },
     /// An operator lets this member's promotion or removal go ahead before the replicas have every save.
@@ -27,7 +27,7 @@ pub enum ReplicasCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct FilesCommand {
     pub store: String,
-    /// The epoch of the store that the command was made for.
+    /// The store's epoch at the time when the command was made.
     pub epoch: u64,
     pub action: FilesAction,
 }
@@ -61,7 +61,7 @@ pub enum FilesAction {
         from: String,
         head: Option<Save>,
     },
-    /// Records a key's newest save, which a restored cluster found in the built-in store before owning it.
+    /// Records a key's newest save, which a restored cluster found while taking over the built-in store.
     Adopt {
         key: KeyConfig,
         save: Option<Save>,
@@ -85,7 +85,7 @@ pub enum CodeAction {
     Begin,
     /// Makes the uploaded save the latest, and pins it against garbage collection.
     Commit(Save),
-    /// Unpins unneeded saves. If none remain, a drone may delete the code, with this log index as its token.
+    /// Unpins unused code saves. If none remain, a drone may delete the code, with this log index as token.
     Release,
 }
 
@@ -95,14 +95,14 @@ pub enum CheckpointAction {
     /// Gives the key's latest save this name.
     Name(String),
     Forget(String),
-    /// Holds back the key's starts for a restore. The pause's token is the index of this log entry.
+    /// Keeps the key from starting while its files are restored. The pause's token is this log entry's index.
     Pause,
     /// Renews the pause with this token, unless it has ended.
     RenewPause(u64),
     EndPause(u64),
     /// Retains the key's latest save for a while as an unnamed checkpoint, if its save format allows that.
     KeepHead,
-    /// Copies another key's save to a key without files, like [`FilesChange::Replace`], with its template.
+    /// Like [`FilesChange::Replace`], but copies another key's save and template to a key that has no files.
     Fork {
         parent: Option<SaveId>,
         save: Save,

@@ -8,7 +8,7 @@ use holdfast_types::files::{Generation, Handover, Save, SaveId, Voters};
 
 /// The holder name of the lock on a key while an operator replaces its files.
 pub const RESERVED_BY: &str = "holdfast files";
-/// The owner of files last used by a tenant's backend that had no template. It is no valid template name.
+/// The owner of files last used by a tenant's backend without a template. No template can have this name.
 pub const TENANTS_PROGRAM: &str = "(a tenant's program)";
 
 impl OneVersion for ReplicasRecord {}
@@ -20,7 +20,7 @@ pub struct ReplicasRecord {
     pub voters: Voters,
     /// The log index of the last change to a [`RequiredSave`], or 0.
     pub last_save_index: u64,
-    /// A member whose promotion or removal need not wait for the replicas, and when that permission expires.
+    /// A member that may be promoted or removed before the replicas have every save, and when that expires.
     pub accepted_loss: Option<(u64, u64)>,
 }
 
@@ -43,7 +43,7 @@ pub struct RequiredSave {
     pub save: Option<Save>,
     /// The key has moved to another store, so the replicas delete its saves.
     pub has_moved: bool,
-    /// A restored cluster may have missed later saves, and no start has been notified of that yet.
+    /// A restored cluster may lack later saves of the key. The key's next start records that as a loss.
     pub may_have_lost: bool,
 }
 
@@ -57,7 +57,7 @@ pub struct FilesStoreRecord {
     pub epoch: u64,
     /// Data ids of up to `FILES_AWAITED_MAX` drones that may have unsaved files of an earlier store epoch.
     pub awaited: Vec<String>,
-    /// Until when starts wait for the `awaited` drones.
+    /// Until this time, starting a key waits for the `awaited` drones.
     pub awaited_until_ms: u64,
     /// The number of keys that have, or have had, files in the store.
     pub keys: u64,
@@ -65,9 +65,10 @@ pub struct FilesStoreRecord {
     pub bytes: u64,
     /// How many times a key has resumed without its home drone's unsaved writes.
     pub losses: u64,
-    /// The last cluster whose operator gave up a drone that might have had an earlier epoch's files.
+    /// The last cluster whose operator stopped waiting for a drone that might have an earlier epoch's files.
     pub given_up_by: Option<String>,
-    /// The log index at which an awaited drone last came back late. Earlier starts may have missed its saves.
+    /// The log index at which a drone last came back after the wait for its unsaved files had ended. Keys
+    /// that started before then may have missed that drone's saves.
     pub late_index: u64,
 }
 
@@ -76,7 +77,8 @@ impl FilesStoreRecord {
         self.awaited.is_empty() || now_ms >= self.awaited_until_ms
     }
 
-    /// Returns whether drones may still bring unsaved files, for the start with `token` or a future one.
+    /// Returns whether awaited drones may still bring unsaved files of an earlier epoch. The answer is for
+    /// the start with fencing token `token`, or for a future start if that is `None`.
     pub fn handover(&self, now_ms: u64, format_level: u32, token: Option<u64>) -> Handover {
         match () {
             () if !self.is_settled(now_ms) => Handover::Pending,
@@ -93,7 +95,7 @@ impl FilesStoreRecord {
 impl OneVersion for Undo {}
 
 /// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a template version never
-/// serves. The row outlives a trial and the backend's record. An obsolete row may stay until one is added.
+/// serves. The row outlives a trial and the backend's record. An obsolete row may stay until a row is added.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,
@@ -104,8 +106,8 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// Returns the token under which a drone restores the save. No holder can have it: tokens are log
-    /// indexes, and the backend opened the record in a separate entry.
+    /// Returns the fencing token for restoring the save: the backend's plus 1. No holder has it, since tokens
+    /// are log indexes, and the entry that opened the backend's files comes before the next holder's.
     pub fn restoring_token(&self) -> u64 {
         self.generation.token.saturating_add(1)
     }

@@ -51,7 +51,7 @@ pub(crate) fn record_proxies(
     Ok(Outcome::Done)
 }
 
-/// Records the addresses of a controller and its proxies. Unlisted proxies stay: they may be reconnecting.
+/// Records the addresses of a controller and its proxies. Keeps unlisted proxies, which may be reconnecting.
 pub(crate) fn record_addresses(
     cx: &mut Context,
     controller: u64,
@@ -109,7 +109,7 @@ pub(crate) fn lease_certificate(
         }
         _ => false,
     };
-    // Wake Holdfast's own proxies, which also serve this TXT value over DNS.
+    // Wake Holdfast's own proxies, which also serve the ACME challenge's TXT value over DNS.
     if accepted && cx.view().tls_settings()?.acme.is_some() {
         wake(cx, Wakeup::Tls);
     }

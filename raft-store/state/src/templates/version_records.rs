@@ -15,14 +15,15 @@ pub struct TemplateVersion {
     /// `None` if the version was stored below format level 3.
     pub stored_at_ms: Option<u64>,
     pub state: VersionState,
-    /// The version that an automatic rollback copied to make this one. Keys on a later version stay there.
+    /// The original version, if this one is an automatic rollback's copy of it. The copy sorts as the
+    /// original, so keys that already run a later version are not moved back.
     pub stands_for: Option<u64>,
-    /// Set if the version became current without a trial, until a backend works. From format level 6 on.
+    /// Set if the version became current without a trial, until a backend of it works. From format level 6.
     pub unproven: Option<Unproven>,
 }
 
 impl TemplateVersion {
-    /// Returns the failed backend and the cause, if the version has failed or all of its starts have.
+    /// Returns the failed backend and the cause, if the version has failed or none of its starts has worked.
     pub fn failure(&self) -> Option<(Option<&str>, &str)> {
         match (&self.state, &self.unproven) {
             (VersionState::Failed { backend_id, cause }, _) => Some((backend_id.as_deref(), cause)),
@@ -35,7 +36,8 @@ impl TemplateVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Unproven {
     Untried,
-    /// Holds the first failed start. Unless a backend works before the next release, the version has failed.
+    /// A start has failed; the fields describe the first. The version counts as failed unless one of its
+    /// backends works before another version is released.
     Failing {
         backend_id: String,
         cause: String,
@@ -67,6 +69,6 @@ pub struct Trial {
     pub watch_ms: u64,
     /// The backend that is currently trying the version.
     pub backend_id: Option<String>,
-    /// The weighted count of the failures so far. One on a suspect drone counts less.
+    /// The weighted count of the trial's failures. A failure counts less if its drone may be at fault.
     pub strikes: u32,
 }

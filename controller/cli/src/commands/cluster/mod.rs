@@ -116,7 +116,7 @@ async fn init(
                     .collect();
                 let members = members.join(", ");
                 let id = &formed.cluster_id;
-                // Until the first leader is elected, the member list exists only on this controller's disk.
+                // Wait for the first leader. Until then, only this controller has the member list.
                 if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -175,7 +175,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
-        // A dev cluster may have fewer controllers than URLs. Its socket, open by now, tells how many.
+        // A dev cluster may have fewer controllers than there are URLs. Ask its socket, which is open by now.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -215,7 +215,7 @@ async fn add(
     out.result(&done, &text)
 }
 
-/// Waits until member `id` votes. A timeout is an error, or a script might go on to remove an old member.
+/// Waits until member `id` votes. Fails on a timeout, so that a script does not go on to remove a member.
 pub(crate) async fn wait_for_vote(
     client: &Client,
     change: &SetMember,

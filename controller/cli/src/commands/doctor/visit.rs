@@ -109,7 +109,7 @@ async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Dia
     machines.retain(|machine| machine.roles.contains(&MachineRole::Proxy));
     let mut proxies: Vec<_> =
         machines.into_iter().filter_map(|machine| machine.report?.proxy_address).collect();
-    // A cluster that was set up by hand need not have a proxy, or one that this machine reaches.
+    // Only warn if no proxy is on record: a cluster set up by hand may have none that this machine reaches.
     let if_unreachable = if proxies.is_empty() { Grade::Warn } else { Grade::Fail };
     if proxies.is_empty() {
         proxies.push(if host_name(host) == host { format!("{host}:443") } else { host.to_owned() });

@@ -129,7 +129,7 @@ pub(crate) async fn show(
         Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
         held => held,
     };
-    // Ignore errors in the requests for details, so that the holder is shown regardless.
+    // Ignore errors when fetching details, so that the key's holder is shown regardless.
     let (status, lock) =
         tokio::join!(client.key_status(name, namespace), client.lock_holders(name, namespace));
     let status = status.ok();
@@ -231,7 +231,7 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
 }
 
 async fn watch(client: &Client, mut what: KeyWatch, out: &Out) -> Result<(), CliError> {
-    // Fix the start position first, so that no event is missed if the stream fails before its first one.
+    // Pin the start position first, so that a stream that fails before its first event misses nothing.
     if what.from.is_none() {
         let any_key = KeyFilter { namespace: what.namespace.clone(), prefix: None, page_rows: Some(1) };
         what.from = client.list_keys_page(&any_key, None).await?.index.map(KeyPosition::end_of);

@@ -68,7 +68,7 @@ async fn begin(
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
     let mut risks = vec!["A restore makes a new cluster: every holder loses its key.".to_owned()];
-    // Use the settings to tell whether the cluster is only a key store, since the state is not read yet.
+    // Warn about backends unless the settings show a plain key store. The backup has not been read yet.
     if machine.roles.len() > 1 || Applied::read(layout)?.is_none_or(|it| it.domains != [PLACEHOLDER_DOMAIN]) {
         risks.push("All backends end, and all key URLs become invalid.".to_owned());
     }
@@ -82,7 +82,7 @@ async fn begin(
             Some(state) => state,
             None => state::newest(here, args, backup).await?,
         };
-        // Also check that the backup's members are stopped, since the saved settings may lack some.
+        // Also check that the members in the backup are stopped, since the saved settings may omit some.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
         for risk in risk_of(&also_off).into_iter().chain(snapshot::risk_of_tokens(&state.summary, true)) {
@@ -162,7 +162,7 @@ async fn finish(
     let awaited_members = client.get_cluster().await?.members.len();
     let pending = stores::prepare(here, args, &client, backup, &lost).await?;
     pending.get_consent(here, args, &journal.origin)?;
-    // Recheck the members, and that no old controller runs: the operator may have taken long to confirm.
+    // The operator may have taken long to confirm, so recheck the members and that no old controller runs.
     let members = client.get_cluster().await?.members;
     if members.len() != awaited_members {
         return Err(CliError::Failed(

@@ -8,8 +8,8 @@ use std::{fs, io};
 const TIME_FORM: &str = "00000000T000000Z.backup";
 /// Without `--keep`, this many of the newest backups stay: two days of hourly ones.
 const NEWEST: usize = 48;
-/// Without `--keep`, the last backup of each of this many days stays: today, and the week before it. Only days with a backup
-/// count, so that a pause or a clock that jumps expires nothing.
+/// Without `--keep`, the last backup of each day is kept for this many days: today and the week before. Only
+/// days with a backup count, so that a gap in backups or a clock jump expires nothing.
 const DAYS: usize = 8;
 
 /// Returns the file name for a backup made at `made_at_ms`. One cluster's names sort chronologically.

@@ -48,7 +48,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Reads the index. Without an intact one, the backup opens with no generations or checkpoint names.
+    /// Reads the backup's index. If no copy is intact, the backup has no generations or checkpoint names.
     pub async fn open(store: &Store) -> Result<Self> {
         if store.claims().await?.is_empty() {
             let mount = if store.directory().is_some() { ", and that its storage is mounted" } else { "" };
@@ -110,7 +110,7 @@ impl Backup {
         Ok(keys)
     }
 
-    /// Returns the backup's saves of `key`, including complete saves that no run has recorded.
+    /// Returns the backup's saves of `key`, including complete saves that its index does not list.
     pub async fn saves(&self, key: &KeyStore) -> Result<KeptSaves> {
         self.saves_in(key, &key.list().await?).await
     }
@@ -131,7 +131,7 @@ impl Backup {
             }
         }
         if kept.largest_id() > known && self.keep_ms() == 0 {
-            // Version 0.5 deletes all earlier saves when it copies a save, without updating the index.
+            // Drop indexed saves that are gone: version 0.5 deletes earlier saves without updating the index.
             for save in kept.newest_first().iter().filter(|save| Some(save.id) <= known) {
                 if finding(key.listed_save(save.id, listing).await)?.is_err() {
                     kept.saves.retain(|it| it.save.id != save.id);
@@ -167,7 +167,7 @@ impl Backup {
         Ok(read.damage)
     }
 
-    /// Verifies everything that belongs to none of [`Self::keys`], and returns the problems found.
+    /// Verifies the parts of the backup that belong to no key, such as its index. Returns the problems found.
     pub async fn verify_rest(&self, keys: &[KeyStore]) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.index_damage.clone());
         let generations = self.generations();
@@ -178,7 +178,7 @@ impl Backup {
         for number in numbers {
             problems.extend(finding(self.store.get_controller_backup(number, std::io::sink()).await)?.err());
         }
-        // Report unknown folders only without an index. With one, they are from an interrupted run.
+        // Report unknown folders only if the backup has no index. Otherwise an interrupted run left them.
         if generations.is_empty()
             && let Some(bucket) = &self.store.bucket
         {
@@ -190,14 +190,14 @@ impl Backup {
         Ok(problems)
     }
 
-    /// Removes a key from all generations, and returns whether the backup had it. No run may be under way.
+    /// Removes a key from all generations, and returns whether it was in any. No backup may be running.
     pub async fn erase(&mut self, key: &KeyStore) -> Result<bool> {
         let objects: Vec<ObjectName> = key.list().await?.into_iter().map(|(name, _)| name).collect();
         let is_recorded = !self.recorded(key).saves.is_empty();
         let is_found = is_recorded || !objects.is_empty();
         key.delete_objects(objects).await?;
         if let Some(folder) = self.store.directory().map(|root| root.join(key.folder.path())) {
-            // Remove the folder too, since an interrupted write leaves a temporary file.
+            // Remove the whole folder, which may hold a temporary file from an interrupted write.
             let remove = move || remove_tree(&folder).map_err(|error| FilesError::Store(error.to_string()));
             self.store.counted(blocking(remove)).await?;
         }
@@ -208,7 +208,8 @@ impl Backup {
         Ok(is_found)
     }
 
-    /// Fails if another run has written an index. The cluster's backup lock misses runs via another URL.
+    /// Fails if another backup run has written an index. The backup lock does not exclude runs that reach the
+    /// same target by another URL.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
         if list_indexes(&self.store).await?.iter().all(|name| self.stored.contains(name)) {
             return Ok(());
@@ -226,7 +227,7 @@ impl Backup {
         let outdated = self.stored.clone();
         let serial = outdated.last().map_or(1, |(serial, _)| serial.saturating_add(1));
         for copy in INDEX_COPIES {
-            // Record the name first, since a failed write may still have happened.
+            // Record the object before writing it, since a failed write may still have happened.
             self.stored.push((serial, copy));
             self.store.write(&Folder::Generations, &index_name((serial, copy)), vec![bytes.clone()]).await?;
         }

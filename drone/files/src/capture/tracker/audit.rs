@@ -1,4 +1,5 @@
-//! Compares a tracker with the disk, not trusting inotify or timestamps. Logs, counts and saves differences.
+//! Checks a tracker against the disk without trusting inotify or timestamps. Any change that the tracker
+//! missed is logged, counted, and included in the next save.
 
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
@@ -19,8 +20,8 @@ pub(crate) struct AuditCursor {
 }
 
 impl Tracker {
-    /// Audits one inode or file window, and returns the next cursor, or `None` at the end. Compares content
-    /// only if given the base's `catalog`. Skips unreadable entries, which a save reports if they change.
+    /// Audits one inode or one range of a file, and returns the next cursor, if any. Compares content only if
+    /// given the last save's `catalog`. Skips unreadable entries; a save reports them if they change.
     pub fn audit(
         &mut self,
         dirs: &mut Dirs,
@@ -59,7 +60,7 @@ impl Tracker {
         Ok(())
     }
 
-    /// Counts a metadata change that inotify did not report as missed, unless its event may still arrive.
+    /// Counts a metadata change as missed if inotify has not reported it and can no longer do so.
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();
@@ -119,7 +120,7 @@ impl Tracker {
             && ![&changes.unread, &changes.doubtful, &changes.captured].iter().any(|set| set.contains(&id))
     }
 
-    /// Compares one window of a file with the catalog. Returns the next window's position, if any.
+    /// Compares one range of a file with the last save. Returns where the next range starts, if any.
     fn audit_content(
         &mut self,
         dirs: &mut Dirs,

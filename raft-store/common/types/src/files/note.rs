@@ -11,11 +11,11 @@ pub struct Note {
     pub boot_id: String,
     /// The save that the working copy equals or is based on. `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The latest generation that may have written beyond `base`. It is set after the log opens the record
-    /// and is durable before a program starts, so a working copy never claims a generation it did not get.
+    /// The latest generation that may have written beyond `base`. It is set only once the cluster has granted
+    /// it, so the working copy never claims one that it did not get. It is on disk before the backend starts.
     pub opened: Option<Generation>,
     /// The file system was synced after the last write, so the working copy survives a power loss. Durably
-    /// cleared before a program starts, since one later write can make a file system lose synced data.
+    /// cleared before a backend starts, since one later write can make a file system lose synced data.
     pub is_synced: bool,
 }
 
@@ -49,23 +49,24 @@ impl Note {
         here: Here<'_>,
     ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
-        // Valid even for a record from a backup: a drone that took over open files always left a newer save.
+        // This test holds even if `record` is from a backup. Had another drone taken over the files since, it
+        // would have written a newer `head`.
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // A late `Reopen` may have opened the record although the store already had these files.
+            // The copy can be ahead of `head`, if a late `Reopen` came after the store got these files.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The record is from a backup, so the key may have run elsewhere since: do not claim `Home`.
+                // The record is from a backup, so the key may have run elsewhere since: this is not `Home`.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
-                // The drone stopped after it opened the key's record, but before it updated this note.
+                // The drone stopped after it opened the key's record, but before it updated this metadata.
                 true if is_home && !record.has_save_problem(SaveProblemKind::Missing) => {
                     WorkingCopyVerdict::Home
                 }
@@ -90,8 +91,8 @@ impl Note {
     }
 
     /// Returns true if the working copy was in use at a power loss, but is otherwise usable. If its content
-    /// equals the save `head`, this note may be closed with that save as its base. If the key's record is
-    /// open, [`super::FilesChange::Rebooted`] must be applied first.
+    /// equals the save `head`, the copy may be marked as closed and based on that save. If the key's record
+    /// is open, [`super::FilesChange::Rebooted`] must be applied first.
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
@@ -104,8 +105,9 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Returns true if a restored cluster resumed from a save older than `base`, so this may be its only
-    /// copy. The record has only its last loss. A loss from before the restore errs towards keeping the copy.
+    /// Returns true if a restored cluster resumed from a save older than `base`, so that the working copy may
+    /// be the only copy of `base`. `record` holds only the last loss, which may predate the restore. Using
+    /// such a loss errs towards keeping the working copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

@@ -73,7 +73,7 @@ impl From<SaveId> for String {
     }
 }
 
-/// The layout of a save in the store. `docs/internals/files-format.md` describes both.
+/// The layout of a save in the store. `docs/internals/files-format.md` describes both layouts.
 #[derive(
     Debug,
     Clone,
@@ -99,7 +99,7 @@ pub enum SaveFormat {
 }
 
 impl SaveFormat {
-    /// Returns true for format 1, which JSON omits to match releases that know no other format.
+    /// Returns true for format 1. JSON omits it, so that it looks as in releases that know no other format.
     pub(crate) fn is_v1(&self) -> bool {
         *self == Self::V1
     }
@@ -147,7 +147,7 @@ impl Save {
     }
 
     /// Returns true if the content came from an archive, whose file owners mean nothing to a backend. Forks
-    /// and rescued working copies are imports too, but are dated by their source instead of their own id.
+    /// and rescued working copies are imports too, but their time is their source's, not the one in their id.
     pub fn is_from_archive(&self) -> bool {
         self.kind == SaveKind::Import && self.as_of_ms == self.id.sequence
     }

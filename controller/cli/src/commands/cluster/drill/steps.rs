@@ -16,9 +16,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// Grants, renewals and refusals needed, of each, to prove service. Up to two may predate the failover.
+/// The cluster counts as serving again after this many new grants, renewals and refusals each. Up to two of
+/// each may date from before the failover.
 const RESPONSES_MIN: u64 = 3;
-/// Attempts per handover, since a healthy member can miss one while it is briefly busy.
+/// Attempts per leader handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -32,7 +33,7 @@ pub(super) struct Steps<'a> {
 
 impl Steps<'_> {
     pub(super) async fn run(&self, baseline: &ClusterInfo, watch_ms: Option<u64>) -> Result<(), CliError> {
-        // Check reachability first, before the operator stops a controller.
+        // Check which controllers the drones and proxies reach, before the operator stops one.
         self.interruptible(self.check_reach()).await?;
         self.wait_for_service().await?;
         if let Some(watch_ms) = watch_ms {

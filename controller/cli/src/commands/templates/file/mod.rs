@@ -89,11 +89,11 @@ impl TemplateFile {
         let tables = [("executable.env", "is read as a variable"), ("labels", "is read as a label")];
         let problems = tables.into_iter().flat_map(|(table, text)| {
             let fields = FieldPath::resolve(table, &self.config).children(&self.config);
-            // In `labels`, skip single words such as `pool`, which are probably real labels.
+            // In `labels`, a single word such as `pool` is probably a real label, not a misplaced setting.
             let settings = fields.into_iter().filter(move |field| {
                 field.usual_table().is_some()
                     && (table != "labels" || field.name().contains('_'))
-                    // Check this last, because it scans the text.
+                    // Check this last, because it scans the file's text.
                     && self.source.is_below_header(field)
             });
             settings.map(move |field| Problem { text: format!("{field} {text}"), field })
