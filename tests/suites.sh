@@ -164,11 +164,6 @@ task_planted_torture() { ## the same for the torture
     tests/planted/torture.sh target/debug/torture
 }
 
-task_planted_simulation() { ## the same for the simulation; SEEDS=40; not in test-all
-    .ci/prerequisites.sh
-    cargo run "${SOAK[@]}" "$PLANTED" --bin sensitivity -- --seeds "${SEEDS:-40}"
-}
-
 task_simulation() { ## SEEDS=10000 clusters on all cores, for at most MINUTES=180; continues an earlier run; not in test-all
     local program=target/soak/holdfast-simulation
     .ci/prerequisites.sh

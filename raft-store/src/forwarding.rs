@@ -18,7 +18,6 @@ use futures::FutureExt;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_types::backoff::Backoff;
-use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use std::sync::atomic::Ordering;
@@ -206,11 +205,6 @@ pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     let leads = replica.election.leader() == Some(replica.id());
     if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;
-    }
-    if planted(Bug::ReadsAskNoMajority) {
-        let applied = *replica.applied.borrow();
-        let term = replica.metrics().current_term;
-        return Some(ReadIndexReply { index: applied.index, term, now_ms: applied.cluster_time_ms });
     }
     let number = replica.endpoint.confirmations.next_number();
     let linearizer = replica.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;

@@ -7,7 +7,6 @@ use crate::raft::proposal_queue::GROUP_WAIT_MAX;
 use crate::transport::wire::ReadIndexReply;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use holdfast_types::planted::{Bug, planted};
 use openraft::RaftTypeConfig;
 use openraft::type_config::TypeConfigExt;
 use tokio::sync::{mpsc, oneshot};
@@ -55,11 +54,6 @@ impl ReadGroups {
             }
             // Yield, so that pending requests join this group and the last group's readers respond first.
             tokio::task::yield_now().await;
-            if planted(Bug::ReadJoinsBegunConfirmation) {
-                let at = confirm().await;
-                respond(self.group_of(first), at);
-                continue;
-            }
             let group = self.group_of(first);
             let confirmation = confirm();
             in_flight.push(async move { respond(group, confirmation.await) });

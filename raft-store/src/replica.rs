@@ -29,7 +29,6 @@ use futures::future::BoxFuture;
 use holdfast_state::log::Proposal;
 use holdfast_tables::View;
 use holdfast_tables::codec::encode_at;
-use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -177,7 +176,6 @@ pub async fn until_applied(
     deadline: Duration,
 ) -> Result<Answer, ProposeRefusal> {
     match tokio::time::timeout(deadline, written).await {
-        Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
         Err(_) => {
             Err(ProposeRefusal::Unknown(format!("it was not applied within {} ms", deadline.as_millis())))
         }

@@ -13,7 +13,6 @@ use holdfast_files::{FilesError, ObjectName};
 use holdfast_state::files::{CopyReads, RequiredSave};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::SaveId;
-use holdfast_types::planted::{Bug, planted};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +41,6 @@ pub(crate) async fn inspect(completer: &Completer) {
     // The directory's size also differs from the recorded one after a crash, so check for lost saves.
     if has_changed
         && complete > 0
-        && !planted(Bug::EmptyDiskIsComplete)
         && !until_done(own, async || has_saves_up_to(completer, complete).await).await
     {
         tracing::warn!(

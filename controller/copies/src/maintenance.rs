@@ -18,7 +18,6 @@ use holdfast_state::files::{CopyReads, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
-use holdfast_types::planted::{Bug, planted};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -165,13 +164,7 @@ fn open_directory(
             own.named("it seems to be a partial copy, so a take-over will not count it")
         );
     }
-    let earlier = own.state.lock().marker.clone();
-    let marker = match opening.marker {
-        None if planted(Bug::EmptyDiskIsComplete) && earlier.id != 0 => {
-            Marker { bytes: new.bytes, inode: new.inode, ..earlier }
-        }
-        _ => opening.next_marker(new, measured_bytes),
-    };
+    let marker = opening.next_marker(new, measured_bytes);
     let marker = match opening.marker {
         Some(found) if found == marker => found,
         found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {

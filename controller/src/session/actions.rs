@@ -15,7 +15,6 @@ use holdfast_link::flow_control::Lane;
 use holdfast_state::backends::{
     ACTIONS_PER_READ_MAX, ActionReads, DroneReads, DueAction, PendingAction, SpawnTarget,
 };
-use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -261,7 +260,6 @@ impl Tracker {
 /// it gets, so resending a spawn needs a log entry (`drones/registration.rs` in `holdfast-state`).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
-        || planted(Bug::PlaneSpawnResentUnrecorded)
 }
 
 /// Builds the drone's message for an action. Fails only if the stored executable is not JSON.

@@ -22,7 +22,6 @@ use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::RenewalPlan;
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
@@ -239,8 +238,6 @@ pub fn answers(
     let mut outcomes = outcomes.iter().copied();
     for request in requests {
         let age = now.saturating_duration_since(request.received);
-        let late_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-        let late_ms = if planted(Bug::LeaseBeginsWithTheAnswer) { late_ms } else { 0 };
         // Withhold a lease whose soft deadline has passed. The drone keeps its old deadlines.
         let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
@@ -249,9 +246,7 @@ pub fn answers(
             .zip(outcomes.by_ref())
             .map(|(key, outcome)| {
                 let granted = outcome.granted(formed).filter(in_time);
-                let granted =
-                    granted.map(|own| if planted(Bug::RenewalHasTheClustersLease) { *formed } else { own });
-                let deadlines = granted.map(|lease| lease.deadlines(request.local_time_ms + late_ms));
+                let deadlines = granted.map(|lease| lease.deadlines(request.local_time_ms));
                 let refused = match outcome {
                     RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => None,
                     RenewOutcome::Prevented | RenewOutcome::Stopped => Some(RenewRefusal::RenewalPrevented),

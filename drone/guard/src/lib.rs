@@ -109,7 +109,7 @@ pub use resource_limits::{
     machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups, remove_groups,
 };
 pub use sandbox::{ACCOUNT_NAME, Account, Sandbox, TERMINALS, ipc_limits, probe_sandbox, scratch_bytes};
-pub use stop::{STOP_MAX, Stopper};
+pub use stop::Stopper;
 pub use timeline::{Timeline, TimelineStep};
 pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;

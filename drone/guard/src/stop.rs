@@ -32,7 +32,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The longest that a backend is paused for a save, from the moment at which the guard begins.
-pub const STOP_MAX: Duration = Duration::from_secs(2);
+const STOP_MAX: Duration = Duration::from_secs(2);
 /// How long the drone waits for the guard, beyond the time that the backend is paused.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(500);
 const SOCKET: &str = "stop.sock";

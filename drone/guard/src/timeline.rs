@@ -1,7 +1,6 @@
 //! Decides when a guard sends SIGTERM and SIGKILL. No IO; times are milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::{EndNow, Update};
-use holdfast_types::planted::{Bug, planted};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimelineStep {
@@ -39,17 +38,13 @@ impl Timeline {
     pub fn new(update: Update) -> Self {
         let mut timeline =
             Self { soft_at: update.soft_boot_ms, hard_at: update.hard_boot_ms, phase: Phase::Running };
-        if planted(Bug::GuardWithoutHardDeadline) {
-            timeline.hard_at = i64::MAX;
-        }
         timeline.update(update);
         timeline
     }
 
     /// Applies a drone's update. Deadlines can only be extended, and only until the soft deadline has passed.
     pub fn update(&mut self, update: Update) {
-        let is_frozen = planted(Bug::GraceIgnoresRenewals) && self.is_ending_softly();
-        if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) && !is_frozen {
+        if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) {
             self.soft_at = self.soft_at.max(update.soft_boot_ms);
             self.hard_at = self.hard_at.max(update.hard_boot_ms);
         }
@@ -98,7 +93,7 @@ impl Timeline {
 
     pub fn may_start(&self, now: i64) -> bool {
         let is_in_time = now < self.soft_at && now < self.hard_at;
-        self.phase == Phase::Running && (is_in_time || planted(Bug::GuardStartsLate))
+        self.phase == Phase::Running && is_in_time
     }
 
     pub fn hard_at(&self) -> i64 {

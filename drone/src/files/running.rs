@@ -12,7 +12,6 @@ use holdfast_agent::files::{Failure, FilesEffect, FilesEvent, Result, SavePlan, 
 use holdfast_api::files_record::{FilesChange, Save, SaveKind};
 use holdfast_files::{Accuracy, Awaited, HeldManifest, LiveFiles, NewSave, Progress, Writers};
 use holdfast_guard::Stopper;
-use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use std::collections::BTreeSet;
@@ -46,10 +45,6 @@ struct GuardStopper {
 
 impl Writers for GuardStopper {
     fn while_stopped(&self, work: &mut dyn FnMut(Instant)) -> io::Result<()> {
-        if planted(Bug::CaptureWithoutStop) {
-            work(Instant::now() + holdfast_guard::STOP_MAX);
-            return Ok(());
-        }
         let _gate = self.gate.blocking_write();
         let began = Instant::now();
         let result = self.stopper.while_stopped(work);

@@ -10,7 +10,6 @@ use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::expire;
 use holdfast_tables::{StateError, ensure};
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 /// Gives a key to a new holder, and returns the fencing token. `expired` is the previous holder's record.
 ///
@@ -23,7 +22,7 @@ pub fn hold(
     ttl_ms: u64,
     claim: Option<Claim>,
 ) -> Result<u64, StateError> {
-    let token = if planted(Bug::TokenFromTheClock) { cx.now_ms } else { cx.at.index };
+    let token = cx.at.index;
     ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
     if let Some(expired) = expired {
         ensure(expired.token < token, || {
@@ -64,6 +63,5 @@ pub fn acquisition_blocker(cx: &EntryContext<impl Platform>) -> Result<Option<Ke
     }
     // After a restore, wait out the old leases: the key may have been acquired after the backup was made.
     let quarantine = cx.view().quarantine_left_ms(cx.now_ms)?;
-    let quarantine = if planted(Bug::NoQuarantineAfterRestore) { None } else { quarantine };
     Ok(quarantine.map(|wait_ms| KeyRefusal::Restored { wait_ms }))
 }

@@ -6,7 +6,6 @@ use holdfast_tables::{
     ChecksumsRecord, ClusterRecord, Head, Position, ProgressRecord, StateError, Table, Txn, View, damaged,
     row_keys, seal,
 };
-use holdfast_types::planted::{Bug, planted, wall_ms};
 
 /// What applying a log entry needs: the transaction, the entry's position and time, and cluster-wide records.
 pub struct EntryContext<'s, 'b, P> {
@@ -38,7 +37,7 @@ impl<'s, 'b, P> EntryContext<'s, 'b, P> {
         Self {
             txn,
             at,
-            now_ms: if planted(Bug::ApplyReadsTheClock) { wall_ms() } else { progress.cluster_time_ms },
+            now_ms: progress.cluster_time_ms,
             format_level,
             cluster,
             progress,

@@ -18,7 +18,6 @@ use crate::release::{free_key, release_as};
 use crate::renew::put_renewability;
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 /// Acquires a free key. Refuses a held key even to its holder, since a name does not prove who is asking.
 pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {
@@ -33,11 +32,6 @@ pub(crate) fn grant_if_free<P: Platform>(
     mut held: Option<KeyRecord>,
     claim: Option<Claim>,
 ) -> KeyResult<Grant> {
-    if let Some(record) =
-        held.take_if(|record| planted(Bug::LockIgnoresHolder) && record.backend_id().is_none())
-    {
-        free_key(cx, &key.namespace, &key.name, &record)?;
-    }
     if let Some(record) = held.take_if(|record| record.expires_at_ms > cx.now_ms) {
         let (KeyHolder::Backend { id: holder, .. } | KeyHolder::Program { name: holder, .. }) = record.holder;
         return Ok(Err(KeyRefusal::Held { holder }));
@@ -108,9 +102,6 @@ pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Res
 /// key: the program may keep working until it learns of the stop or its lease ends (invariant 1).
 pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
-    if planted(Bug::StopFreesTheKey) {
-        return unlock(cx, held);
-    }
     let stopped = KeyRecord { allow_renew: false, is_stopped: true, ..key };
     put_renewability(cx, &held.namespace, &held.name, &stopped)?;
     Ok(true)

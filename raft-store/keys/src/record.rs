@@ -2,7 +2,6 @@ use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_types::planted::{Bug, planted};
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
@@ -79,9 +78,7 @@ impl KeyRecord {
 
     /// Notes that a renewal proves the holder has its token, so a failed acquire must not free the key.
     pub(crate) fn mark_received(&mut self) {
-        if let Some(claim) = &mut self.claim
-            && !planted(Bug::ReceivedLockIsWithdrawn)
-        {
+        if let Some(claim) = &mut self.claim {
             claim.only_attempt = None;
         }
     }

@@ -13,7 +13,6 @@ use crate::renewer::{Renewer, page_number};
 use crate::rounds::{join_round, leave_round, store_rounds};
 use holdfast_tables::StateError;
 use holdfast_types::LeaseConfig;
-use holdfast_types::planted::{Bug, planted};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -92,7 +91,6 @@ pub fn renew_round(
     let mut rounds = cx.view().rounds(renewer)?;
     let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);
     let mut pages = BTreeMap::new();
-    let leave = if planted(Bug::RoundKeepsUnnamedKeys) { &[] } else { leave.as_slice() };
     for id in leave {
         let page = match pages.entry(renewer.page(id)) {
             Entry::Occupied(read) => read.into_mut(),
@@ -107,11 +105,10 @@ pub fn renew_round(
             leave_round(cx, &mut rounds, &mut page.leases[at])?;
         }
     }
-    let Some(round) = rounds.get_mut(own_ttl_ms).filter(|round| {
-        let has_named_all = round.members == members || planted(Bug::RoundKeepsUnnamedKeys);
-        ((is_as_seen && has_named_all) || planted(Bug::RoundIgnoresChangedMembers))
-            && (round.expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
-    }) else {
+    let Some(round) = rounds
+        .get_mut(own_ttl_ms)
+        .filter(|round| is_as_seen && round.members == members && round.expires_at_ms > cx.now_ms)
+    else {
         return Ok(None);
     };
     for (row_key, page) in pages {
@@ -183,9 +180,7 @@ fn renew_by_records<P: Platform>(
     };
     let Some(mut key) = cx.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
     let own_ttl_ms = match (renewer, &key.holder) {
-        (Renewer::Drone(_), _) if key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder) => {
-            backend_ttl_ms
-        }
+        (Renewer::Drone(_), _) if key.backend_id() == Some(id) => backend_ttl_ms,
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
             // Never move a lock to another client's lease page: readers rely on that, and it costs a write.
             if key.is_paged() && key.client != client {
@@ -203,7 +198,7 @@ fn renew_by_records<P: Platform>(
     if key.is_stopped {
         return Ok(RenewOutcome::Stopped);
     }
-    if (!key.allow_renew && !planted(Bug::RenewalIgnoresPrevention)) || cx.superseded_by.is_some() {
+    if !key.allow_renew || cx.superseded_by.is_some() {
         return Ok(RenewOutcome::Prevented);
     }
     key.mark_received();
@@ -265,8 +260,7 @@ fn renew_paged(
 
 /// Returns whether the key is unexpired and matches the renewal's fencing token, if it has one.
 fn is_held_by(cx: &EntryContext<impl Platform>, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
-    (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
-        && (expires_at_ms > cx.now_ms || planted(Bug::RenewalRevivesKeys))
+    item.token.is_none_or(|named| named == token) && expires_at_ms > cx.now_ms
 }
 
 fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {

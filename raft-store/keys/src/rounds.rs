@@ -20,7 +20,6 @@ use crate::platform::Platform;
 use crate::renewer::Renewer;
 use crate::round_record::{Round, Rounds};
 use holdfast_tables::{StateError, Table, damaged};
-use holdfast_types::planted::{Bug, planted};
 
 /// Adds a just renewed key to the renewal round of its ttl, which it may create. Returns whether it joined.
 pub(crate) fn join_round(
@@ -55,9 +54,7 @@ pub(crate) fn leave_round(
     let no_round = || damaged(format!("the round of {:?} is missing", lease.id.as_str()));
     let round = rounds.get_mut(own_ttl_ms).filter(|round| round.members > 0).ok_or_else(no_round)?;
     (round.members, round.serial) = (round.members - 1, cx.at.index);
-    if !planted(Bug::LeavingKeyLosesItsRenewals) {
-        lease.expires_at_ms = lease.expires_at_ms.max(round.expires_at_ms);
-    }
+    lease.expires_at_ms = lease.expires_at_ms.max(round.expires_at_ms);
     lease.renewable = Renewable::granted(own_ttl_ms);
     Ok(())
 }

@@ -15,7 +15,6 @@ use crate::renewer::Renewer;
 use crate::round_record::Rounds;
 use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
-use holdfast_types::planted::{Bug, planted};
 
 /// Frees the expired keys in lease pages, in renewal rounds, and in the proposer's list `seen`.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
@@ -37,9 +36,7 @@ fn sweep_key(cx: &mut EntryContext<impl Platform>, seen: &SweepKey) -> Result<()
     match key.filter(|key| key.token == seen.token && key.indexed_at_ms == seen.indexed_at_ms) {
         // The key was freed or acquired again.
         None => cx.txn.delete(Table::KeyExpiry, entry),
-        Some(key) if key.expires_at_ms <= cx.now_ms || planted(Bug::SweepTrustsItsProposer) => {
-            expire(cx, namespace, name, &key)?
-        }
+        Some(key) if key.expires_at_ms <= cx.now_ms => expire(cx, namespace, name, &key)?,
         // The key was renewed since it was indexed, so reindex it.
         Some(mut key) => {
             cx.txn.delete(Table::KeyExpiry, entry);
@@ -107,9 +104,10 @@ fn sweep_pages(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> {
         let no_page = || damaged("an entry of page_expiry leads to no page");
         let (_, row_key) = row_keys::split_timed(&entry).ok_or_else(no_page)?;
         let page = cx.view().lease_page(row_key)?.ok_or_else(no_page)?;
-        let (expired, held): (Vec<_>, Vec<_>) = page.leases.into_iter().partition(|lease| {
-            (lease.expires_at_ms <= cx.now_ms && !lease.is_in_round()) || planted(Bug::SweepTrustsItsProposer)
-        });
+        let (expired, held): (Vec<_>, Vec<_>) = page
+            .leases
+            .into_iter()
+            .partition(|lease| lease.expires_at_ms <= cx.now_ms && !lease.is_in_round());
         freed += expired.len();
         if freed > SWEEP_KEYS_MAX {
             break;

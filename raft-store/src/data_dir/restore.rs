@@ -45,7 +45,6 @@ use holdfast_tables::{
     ClusterRecord, MemberIdsRecord, ProgressRecord, RestoredRecord, StateError, Table, row_keys,
 };
 use holdfast_types::address::check_host_port;
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, FilesCondition, LeaseConfig};
 use openraft::Membership;
 use openraft::storage::RaftLogStorage;
@@ -214,10 +213,9 @@ impl Plan {
         let chosen_ms =
             options.max_ttl_ms.or(Some(backup.max_ttl_ms).filter(|ms| *ms > backup.lease.expiry_ms));
         let max_ttl_ms = chosen_ms.filter(|ms| *ms > lease.expiry_ms);
-        let ceiling_ms = if planted(Bug::QuarantineIgnoresCeiling) { 0 } else { backup.max_ttl_ms };
         // A restored cluster always refuses acquisitions for at least its own default ttl.
         let quarantine_ms =
-            ceiling_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
+            backup.max_ttl_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
         let cluster_id = format!("{:032x}", rand::random::<u128>());
         let format_level = restored_level(backup.format_level, max_ttl_ms.is_some());

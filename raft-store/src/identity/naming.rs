@@ -11,7 +11,6 @@
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::LeaseConfig;
-use holdfast_types::planted::{Bug, planted};
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -49,7 +48,7 @@ impl DiskIdentity {
     }
 
     pub fn differs(self, other: Self) -> bool {
-        self != other && !planted(Bug::IdentityNotChecked)
+        self != other
     }
 }
 

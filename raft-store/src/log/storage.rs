@@ -7,7 +7,6 @@ use super::writer::Op;
 use crate::raft::encoding::encode_entry;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::system::files::io_error;
-use holdfast_types::planted::{Bug, planted};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
 use std::fmt::Debug;
@@ -105,9 +104,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, saved) = oneshot::channel();
         self.send(Op::Vote { vote: *vote, done })?;
-        if !planted(Bug::VoteNotSynced) {
-            Self::wait(saved).await?;
-        }
+        Self::wait(saved).await?;
         self.shared.tail().vote = Some(*vote);
         Ok(())
     }

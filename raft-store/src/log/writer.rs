@@ -11,10 +11,9 @@ use crate::rocksdb::options::synced;
 use crate::system::files::io_error;
 use crate::system::io_timing::IoTimer;
 use holdfast_tables::codec::encode;
-use holdfast_types::planted::{Bug, planted};
 use openraft::storage::IOFlushed;
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::{WriteBatch, WriteOptions};
+use rocksdb::WriteBatch;
 use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
@@ -191,6 +190,5 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }
     let _under_way = shared.timer.begin();
-    let options = if planted(Bug::LogNotSynced) { WriteOptions::default() } else { synced() };
-    db.write_opt(batch, &options).map_err(io_error)
+    db.write_opt(batch, &synced()).map_err(io_error)
 }

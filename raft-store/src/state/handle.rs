@@ -20,7 +20,6 @@ use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_tables::codec::{check_level, decode};
 use holdfast_tables::{ReadState, Row, StateError, Table, Writes, format_level, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ColumnFamily, DB, Direction, IteratorMode, ReadOptions};
@@ -328,10 +327,6 @@ impl StateHandle {
         let new = OpenDb::open(root, number, self.shared.memory, self.shared.timer.clone())?;
         if let Some(level) = level_of(&new)? {
             self.note_level(level)?;
-        }
-        if planted(Bug::SnapshotWithoutATable) {
-            let lost = cf(&new.db, Table::KeyExpiry).map_err(io_error)?;
-            new.db.delete_range_cf(lost, &[][..], &[u8::MAX; 8][..]).map_err(io_error)?;
         }
         write_durably(&root.join(POINTER), format!("{number}\n").as_bytes())?;
         *self.shared.current.write() = Arc::new(new);

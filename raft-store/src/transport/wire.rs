@@ -17,7 +17,6 @@ use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_tables::StateError;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN, OneVersion, PROGRAM};
-use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
@@ -356,7 +355,6 @@ impl From<StreamReply> for AppendResult<TypeConfig> {
     fn from(reply: StreamReply) -> Self {
         match reply {
             StreamReply::Matching(id) => Ok(id.map(Into::into)),
-            StreamReply::Conflict(id) if planted(Bug::RefusalCountsAsAcknowledgement) => Ok(Some(id.into())),
             StreamReply::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
             StreamReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }

@@ -6,7 +6,6 @@
 //! never runs ahead of real time (invariant 3).
 
 use bincode::{Decode, Encode};
-use holdfast_types::planted::{Bug, planted};
 
 /// After this long without a leader, drones' heartbeats from earlier terms no longer count as fresh.
 pub const LONG_OUTAGE_MS: u64 = 5_000;
@@ -49,14 +48,13 @@ impl ClusterClock {
         leaderless_ms: Option<u64>,
     ) -> Stamp {
         let led = match &mut self.led {
-            Some(led) if led.term == term || planted(Bug::ClockOfAnEarlierTerm) => led,
+            Some(led) if led.term == term => led,
             slot => slot.insert(LedTerm {
                 term,
                 base_ms: last_logged_ms,
                 began_boot_ms: boot_ms,
                 last_stamp_ms: last_logged_ms,
-                own_term_only: leaderless_ms
-                    .map_or(!planted(Bug::UnknownOutageIsShort), |ms| ms > LONG_OUTAGE_MS),
+                own_term_only: leaderless_ms.is_none_or(|ms| ms > LONG_OUTAGE_MS),
             }),
         };
         led.last_stamp_ms = led.now_ms(boot_ms);

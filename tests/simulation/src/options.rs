@@ -4,7 +4,6 @@ use crate::controller::{BUCKET_URL, TERMINATED_KEEP_MS};
 use crate::dice::Dice;
 use crate::world::{Breakage, Fault, Lasting};
 use holdfast_types::files::CLUSTER_STORE;
-use holdfast_types::planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,8 +77,8 @@ impl Options {
         Self {
             seed,
             minutes: MINUTES_DEFAULT,
-            checks_identity: !planted(Bug::IdentityNotChecked),
-            disks_lie: planted(Bug::LogNotSynced),
+            checks_identity: true,
+            disks_lie: false,
             has_templates: Dice::new(seed).chance(500),
             has_files: seed % 5 == 1,
             has_built_in_store: seed % 25 == 21,
@@ -89,7 +88,7 @@ impl Options {
             has_key_settings: false,
             has_rounds: true,
             has_lock_rounds: false,
-            responses_wait: !planted(Bug::ResponseDoesNotWait),
+            responses_wait: true,
             saves_begin_too_early: false,
             starts_kept_keys: true,
             ranks_drones: true,

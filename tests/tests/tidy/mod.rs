@@ -1,6 +1,7 @@
 //! Keeps the source tree tidy. It needs only the standard library, so `make tidy` runs it within a second.
 
 mod import_circles;
+mod planted;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -14,7 +14,6 @@ use crate::routing::slots::InUse;
 use crate::saves::gate::Gate;
 use crate::saves::held_body::{HeldBody, Pace};
 use crate::saves::held_stream::HeldUpgrade;
-use holdfast_types::planted::{Bug, planted};
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::{request::Parts, uri::PathAndQuery};
@@ -67,7 +66,7 @@ impl Relay {
         self.hints.add_to(&mut parts.headers);
         response::prepare(&mut parts, &self.method, token, &in_use.backend.id);
         let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
-        let waits = (route.saves_always || !is_read) && !planted(Bug::ResponseDoesNotWait);
+        let waits = route.saves_always || !is_read;
         let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
@@ -81,7 +80,7 @@ impl Relay {
             }
             let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
             add_upgrade(&mut parts.headers, protocol);
-            let gate = if route.saves_always && !planted(Bug::TunnelDoesNotWait) { gate } else { None };
+            let gate = if route.saves_always { gate } else { None };
             let mut response = Response::new(Content::own(""));
             if gate.is_some() {
                 response.extensions_mut().insert(HeldUpgrade);

@@ -5,7 +5,6 @@ use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
 use crate::backend_state::Lifecycle;
 use crate::journal::EndNote;
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
 impl Agent {
@@ -35,7 +34,7 @@ impl Agent {
         }
         let Some(backend) = self.backends.get_mut(id) else { return };
         let is_durable = backend.noted.durable.is_some_and(|noted| noted >= kind);
-        if matches!(backend.phase, Phase::Over) || is_durable || planted(Bug::TerminateAcknowledgedEarly) {
+        if matches!(backend.phase, Phase::Over) || is_durable {
             self.acknowledge(action_id);
             return;
         }
@@ -96,8 +95,7 @@ impl Agent {
     pub(super) fn settle_end_acks(&mut self, id: &str) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (noted, end) = (backend.noted.durable, backend.end);
-        let is_covered =
-            |asked| noted.is_some_and(|noted| asked <= noted || planted(Bug::SoftNoteCoversHardEnd));
+        let is_covered = |asked| noted.is_some_and(|noted| asked <= noted);
         let asked = std::mem::take(&mut backend.end_acks).into_iter();
         let (durable, rest): (Vec<_>, Vec<_>) = asked.partition(|(_, asked)| is_covered(*asked));
         backend.end_acks = rest;

@@ -7,7 +7,6 @@ use crate::journal::{DirVerdict, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::guard::{EndNow, Update};
-use holdfast_types::planted::{Bug, planted};
 use tracing::{info, warn};
 
 impl Agent {
@@ -306,9 +305,6 @@ impl Agent {
         if backend.lifecycle.is_some() {
             match left {
                 Left::Nothing => self.ended(id, vec![Observation::Lost], now),
-                Left::Unknown if planted(Bug::UnknownRemainsAreNothing) => {
-                    self.ended(id, vec![Observation::Lost], now);
-                }
                 Left::Unknown => {
                     warn!(
                         backend = id,

@@ -3,7 +3,6 @@
 
 use super::{Agent, End, Phase};
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_types::planted::{Bug, planted};
 use tracing::warn;
 
 /// How long to wait for a late guard. The time counts from when the drone notices, because after a pause of
@@ -22,15 +21,11 @@ impl Agent {
     /// Returns true if the guard's acknowledged deadline has not passed, so that the key may be renewed.
     pub(super) fn is_guarded(&self, id: &str, now: i64) -> bool {
         self.backends.get(id).is_some_and(|backend| now < backend.guarded_until)
-            || planted(Bug::RenewsWithoutGuard)
     }
 
     /// Sets a timer for the next deadline that the guard must meet, or kills the backend if it was missed.
     pub(super) fn await_guard(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        if planted(Bug::RenewsWithoutGuard) {
-            return;
-        }
         let (Phase::Watched, Some(desired)) = (&backend.phase, backend.desired) else { return };
         let due = match desired.end {
             None => backend.guarded_until,

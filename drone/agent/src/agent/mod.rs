@@ -64,7 +64,6 @@ use holdfast_api::http::RunOptions;
 use holdfast_api::lease::{EXPIRY_MS_MAX, KILL_MS_MAX};
 use holdfast_api::limits::RENEW_KEYS_MAX;
 use holdfast_api::{BackendStatus, Deadlines, LeaseConfig, StartCause, TerminationKind, TerminationReason};
-use holdfast_types::planted::{Bug, planted};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use reload::PendingReload;
@@ -469,14 +468,10 @@ impl Agent {
     }
 
     fn observed(&mut self, id: &str, observation: Observation, now: i64) {
-        let observation = match observation {
-            Observation::Metrics(metrics) => {
-                self.send(MessageFromDrone::BackendMetrics(metrics));
-                return;
-            }
-            Observation::Exited { .. } if planted(Bug::ExitMeansGone) => Observation::Gone,
-            observation => observation,
-        };
+        if let Observation::Metrics(metrics) = observation {
+            self.send(MessageFromDrone::BackendMetrics(metrics));
+            return;
+        }
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Watched) {
             return;

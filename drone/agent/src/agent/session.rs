@@ -9,7 +9,6 @@ use holdfast_api::drone::{
 };
 use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
-use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
 /// How long after startup the drone delays sending its backend list, while backends' directories are unread.
@@ -218,8 +217,6 @@ impl Agent {
     fn renewed(&mut self, response: RenewKeysResponse, now: i64) {
         for RenewedKey { backend: id, deadlines, refused } in response.keys {
             self.confirmed(&id);
-            let wrong = if planted(Bug::LeaseBeginsWithTheAnswer) { self.lease } else { None };
-            let deadlines = deadlines.map(|right| wrong.map_or(right, |lease| lease.deadlines(now)));
             if let Some(deadlines) = deadlines {
                 match self.keeper.renewed(&id, deadlines, now) {
                     Renewal::Extended => {

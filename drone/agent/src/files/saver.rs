@@ -14,7 +14,6 @@ use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_socket::JobResult;
 use holdfast_types::files::{FilesChange, FilesError, Generation, Save, SaveId, SaveProblemKind};
-use holdfast_types::planted::{Bug, planted};
 use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
@@ -243,12 +242,8 @@ impl Saver {
         now: Instant,
     ) -> (PassPhase, Vec<SaverEffect>) {
         let KeyConfig { namespace, name: key, .. } = &self.key;
-        let mut effects = Vec::new();
-        if planted(Bug::SaveBeginsTooEarly) {
-            effects.push(SaverEffect::AwaitJobs { not_before: now, due: now });
-        }
         let response = result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller);
-        effects.push(SaverEffect::Respond(response));
+        let mut effects = vec![SaverEffect::Respond(response)];
         let failure = match result {
             Ok(()) => {
                 copy.backlog = Backlog::default();

@@ -37,7 +37,6 @@ use crate::format::tree::{EXTENTS_MAX, check_data};
 use crate::store::error::{FilesError, Result};
 use crate::transfer::packer::Packer;
 use holdfast_types::files::SaveFormat;
-use holdfast_types::planted::{Bug, planted};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -200,7 +199,7 @@ impl<'a> Capture<'a> {
         let sink = &mut Spooling { spool, transfer, until: None };
         yielding(self.is_bulk(), || self.read_ahead(writers, sink))?;
         let began = Instant::now();
-        if self.tracker.has_trusted_times() && began >= *cooldown_until && !planted(Bug::CaptureWithoutStop) {
+        if self.tracker.has_trusted_times() && began >= *cooldown_until {
             if yielding(self.is_bulk(), || self.without_stop(writers, sink))? {
                 return Ok(());
             }

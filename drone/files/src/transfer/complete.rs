@@ -16,7 +16,6 @@ use crate::transfer::history::{DELETION_TEXT, deletion_marker};
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
-use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, HashSet};
 
 type Chunks = HashMap<ObjectName, Vec<Chunk>>;
@@ -51,9 +50,6 @@ impl Completed {
 
 /// Returns the objects that a store must have before `manifest` is written to it.
 fn other_objects(manifest: &Manifest) -> Vec<Object> {
-    if planted(Bug::ManifestBeforePacks) {
-        return Vec::new();
-    }
     manifest.slots.iter().flatten().copied().filter(|it| it.name() != manifest.name()).collect()
 }
 

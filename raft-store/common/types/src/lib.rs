@@ -27,8 +27,6 @@ pub mod names;
 pub mod network;
 pub mod offer;
 mod pending;
-#[doc(hidden)]
-pub mod planted;
 pub mod quantity;
 pub mod run_options;
 pub mod schemas;

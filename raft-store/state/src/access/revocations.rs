@@ -10,7 +10,6 @@ use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::KeyReads;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_OUTPUT;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
-use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn revoke_key_tokens(
     cx: &mut Context,
@@ -20,7 +19,6 @@ pub(crate) fn revoke_key_tokens(
     issuer: Option<&str>,
     closes: bool,
 ) -> Result<Outcome, StateError> {
-    let issuer = if planted(Bug::RevocationIgnoresIssuer) { None } else { issuer };
     let row = row_keys::key_revocation(namespace, name, user, issuer);
     let earlier = if let Some(earlier) = cx.view().key_revocation(&row)? {
         cx.txn.delete(Table::KeyRevocationEnds, row_keys::timed(earlier.forget_at_ms, &row));

@@ -6,12 +6,10 @@ use super::records::AlarmRecord;
 use super::rules::{change_alarm, ring_alarms, wake_key};
 use super::unsaved::{cancel_unsaved_alarm, settle_unsaved_alarm};
 use super::writes::replace_alarm;
-use crate::backends::BackendReads;
 use crate::entry::{Context, Outcome, Refusal};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Outcome, StateError> {
     match command {
@@ -31,10 +29,7 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
             replace_alarm(cx, namespace, name, None)
         }
         AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms } => {
-            let holder = match planted(Bug::AlarmIgnoresHolder) {
-                true => cx.view().backend(backend_id)?,
-                false => cx.view().holding_backend(*drone_id, backend_id, *token, cx.now_ms)?,
-            };
+            let holder = cx.view().holding_backend(*drone_id, backend_id, *token, cx.now_ms)?;
             let Some(backend) = holder else { return Ok(Outcome::Refused(Refusal::NotHolder)) };
             change_alarm(cx, backend_id, &backend, *sequence, *at_ms)
         }

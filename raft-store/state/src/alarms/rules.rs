@@ -26,7 +26,6 @@ use crate::templates::{TEMPLATES_MAX, TemplateReads};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 /// Maximum per-template alarm cursors that one entry reads. It allows for cursors of deleted templates.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
@@ -45,7 +44,7 @@ pub(super) fn wake_key(
     // An alarm that has rung stays rung if it is set to the same time again.
     let same = cx.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
     alarm.rung_index = same.and_then(|old| old.rung_index);
-    if has_lasting_alarms(cx) && !planted(Bug::RunEndsANewerAlarm) {
+    if has_lasting_alarms(cx) {
         alarm.rung_index = alarm.rung_index.map(|_| index);
         alarm.unread_since = Some(index);
     }
@@ -244,7 +243,7 @@ pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Resul
 pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
     let KeyConfig { namespace, name, .. } = &ended.key;
     let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
-    if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
+    if !ended.was_started_by_alarm() || !has_finished {
         return Ok(());
     }
     // An alarm that the backend moved before doing its work must also be remembered until that work is saved.

@@ -18,11 +18,10 @@ use crate::entry::Context;
 use crate::templates::TemplateReads;
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
-use holdfast_types::planted::{Bug, planted};
 
 /// Records that `backend` ended its alarm for `at_ms`. Returns false if there is no save to wait for.
 pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
-    if !has_lasting_alarms(cx) || planted(Bug::AlarmEndsUnsaved) {
+    if !has_lasting_alarms(cx) {
         return Ok(false);
     }
     let files = backend.start.as_ref().and_then(|start| start.files.as_ref());

@@ -8,7 +8,6 @@ use super::records::BackendRecord;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
-use holdfast_types::planted::{Bug, planted};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {
@@ -97,8 +96,7 @@ fn lease_from_ms(drone: &DroneRecord, action: &PendingAction) -> Option<i64> {
         SpawnTarget::Incarnation(incarnation) if *incarnation != drone.incarnation => None,
         SpawnTarget::Incarnation(_) => {
             let heartbeat = drone.heartbeat?;
-            let is_whole = planted(Bug::LateSpawnHasAWholeLease);
-            let passed_ms = if is_whole { 0 } else { heartbeat.at_ms.saturating_sub(*heartbeat_at_ms) };
+            let passed_ms = heartbeat.at_ms.saturating_sub(*heartbeat_at_ms);
             Some(heartbeat.local_time_ms.saturating_sub(i64::try_from(passed_ms).unwrap_or(i64::MAX)))
         }
     }

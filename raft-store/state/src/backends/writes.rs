@@ -7,7 +7,6 @@ use super::records::{BackendRecord, Presence};
 use crate::entry::{Context, Wakeup, take_due, wake};
 use holdfast_keys::{Renewer, invalidate_renewability};
 use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
-use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn actions_changed(cx: &mut Context, drone_id: i32) {
     wake(cx, Wakeup::Actions { drone_id });
@@ -36,8 +35,7 @@ pub(crate) fn drone_of_session(
     id: i32,
     session: &str,
 ) -> Result<Option<DroneRecord>, StateError> {
-    let is_newest = |drone: &DroneRecord| drone.session.id == session || planted(Bug::OldSessionsCount);
-    Ok(cx.view().drone(id)?.filter(is_newest))
+    Ok(cx.view().drone(id)?.filter(|drone| drone.session.id == session))
 }
 
 pub(crate) fn put_drone(cx: &mut Context, id: i32, record: &DroneRecord) {

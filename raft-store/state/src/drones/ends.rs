@@ -13,7 +13,6 @@ use crate::starts::record_start_success;
 use holdfast_keys::{BackendLease, KeyRecord, Platform};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, KeyConfig, TerminationKind, TerminationReason};
 
 impl Platform for PlatformState {
@@ -70,9 +69,7 @@ fn mark_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<
         let reason = TerminationReason::KeyExpired;
         queue_terminate(cx, id, &mut backend, kind, reason)?;
     }
-    if !planted(Bug::LostBackendsStayForever) {
-        index_terminated(cx, id, &backend);
-    }
+    index_terminated(cx, id, &backend);
     put_backend(cx, id, &mut backend);
     Ok(())
 }

@@ -2,7 +2,6 @@
 
 use super::commands::Listed;
 use super::limits::DIGESTED_BACKENDS_MAX;
-use super::reports::release_key_of;
 use crate::backends::{
     ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, PendingAction, Presence, SpawnTarget,
     actions_changed, backend_changed, cancel_idle_end, delete_action, delete_actions_of, drone_of_session,
@@ -12,7 +11,6 @@ use crate::entry::{Context, Outcome, SPAWN_SUB};
 use crate::files::CodeReads;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
 pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome, StateError> {
@@ -80,7 +78,7 @@ fn handle_absent(
     {
         return Ok(());
     }
-    let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
+    let is_same_disk = backend.drone.data_id == drone.data_id;
     // A drone that was downgraded to an older release would apply the default ttl, not the key's own.
     let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
     if is_same_disk && knows_lease && redirect_spawn(cx, drone_id, drone, id, &backend)? {
@@ -92,9 +90,6 @@ fn handle_absent(
     } else {
         // This drone cannot end a backend that was started from another disk, perhaps on another machine.
         delete_actions_of(cx, &backend)?;
-    }
-    if planted(Bug::ListFreesKeys) {
-        release_key_of(cx, id, &mut backend)?;
     }
     put_backend(cx, id, &mut backend);
     backend_changed(cx, id);

@@ -13,7 +13,6 @@ use crate::files::{Departure, stop_awaiting};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, damaged, each_row, row_keys};
 use holdfast_types::BackendsDigest;
-use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Result<Outcome, StateError> {
     let (drone_id, old) = match cx.view().drone_by_name(&register.cluster, &register.name)? {
@@ -57,7 +56,6 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
         Some((offered, known)) => offered == known || lacks_only_spawns(cx, drone_id, &old, offered, known)?,
         None => false,
     };
-    let keeps_heartbeat = !restarted || planted(Bug::HeartbeatSurvivesRestart);
     let mut record = DroneRecord {
         cluster: register.cluster.clone(),
         name: register.name.clone(),
@@ -76,7 +74,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
         offer: register.offer.clone(),
         registered_at_ms: cx.now_ms,
         // A new process has a new clock, so it gets no backends before its own first heartbeat.
-        heartbeat: if keeps_heartbeat { old.heartbeat } else { None },
+        heartbeat: if restarted { None } else { old.heartbeat },
         stopping: old.stopping && !restarted,
         own_leases: register.own_leases && register.data_id.is_some(),
         backends_digest,

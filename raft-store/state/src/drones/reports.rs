@@ -15,7 +15,6 @@ use crate::entry::{Context, Outcome, ReportOutcome, SPAWN_SUB};
 use holdfast_keys::{KeyReads, release};
 use holdfast_tables::codec::FORMAT_LEVEL_LATE_ENDS;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
 pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<Outcome, StateError> {
@@ -80,8 +79,7 @@ fn report_one(
     if is_news {
         record_state(cx, id, backend, report.state.clone())?;
     }
-    let is_ending = planted(Bug::EndingFreesTheKey) && status >= BackendStatus::Terminating;
-    if is_news && (!is_alive || is_ending) {
+    if is_news && !is_alive {
         release_key_of(cx, id, backend)?;
     }
     let is_corrected = correct_lost(cx, id, backend, &report.state)?;
@@ -119,11 +117,7 @@ fn correct_lost(
 }
 
 /// Frees a terminated backend's key, or marks the backend as leaving if a process of it might still run.
-pub(super) fn release_key_of(
-    cx: &mut Context,
-    id: &str,
-    backend: &mut BackendRecord,
-) -> Result<(), StateError> {
+fn release_key_of(cx: &mut Context, id: &str, backend: &mut BackendRecord) -> Result<(), StateError> {
     let is_unknown =
         matches!(backend.state(), BackendState::Terminated { reason: Some(TerminationReason::Lost), .. });
     if backend.drone.spawn_repeated || (backend.drone.data_id.is_none() && is_unknown) {

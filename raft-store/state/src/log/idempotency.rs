@@ -16,7 +16,6 @@ use holdfast_keys::{KeyReads, Lock};
 use holdfast_tables::old_levels::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 #[ext(ReplayReads)]
 pub impl<R: ReadState> View<R> {
@@ -69,7 +68,7 @@ pub(super) fn run_once(
         if record.body_digest != idempotency.body_digest {
             return refused(Refusal::IdempotencyMismatch);
         }
-        if !is_still_held(cx, command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
+        if !is_still_held(cx, command, &record.outcome)? {
             return refused(Refusal::NotHolder);
         }
         cx.replayed = true;

@@ -8,7 +8,6 @@ use crate::entry::Refusal;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
-use holdfast_types::planted::{Bug, planted};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
@@ -47,7 +46,7 @@ pub impl<R: ReadState> View<R> {
         let Some(mut token) = self.join_token(&join.join_token, now_ms)? else {
             return Ok(Admission::Refused(Refusal::JoinTokenUnknown));
         };
-        if !join.roles.is_subset(&token.roles) && !planted(Bug::JoinIgnoresRoles) {
+        if !join.roles.is_subset(&token.roles) {
             let allowed = roles_text(&token.roles);
             let asked = roles_text(&join.roles);
             return refused(format!("this join token allows only the roles {allowed}, not {asked}"));
@@ -62,7 +61,7 @@ pub impl<R: ReadState> View<R> {
                 roles_text(&roles)
             ));
         }
-        if join.roles.contains(&MachineRole::Controller) && !planted(Bug::JoinTokenIsNotUsedUp) {
+        if join.roles.contains(&MachineRole::Controller) {
             let Some(left) = token.controllers_left.checked_sub(1) else {
                 return refused("this join token admits no more controllers".to_owned());
             };

@@ -8,7 +8,6 @@ use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
 use holdfast_tables::{StateError, Table};
 use holdfast_types::AccessRole;
 use holdfast_types::machine::{ProgramToken, token_prefix};
-use holdfast_types::planted::{Bug, planted};
 
 pub(crate) fn apply_machine(cx: &mut Context, command: &MachineCommand) -> Result<Outcome, StateError> {
     match command {
@@ -85,9 +84,7 @@ fn join_machine(cx: &mut Context, join: &Join) -> Result<Outcome, StateError> {
 
 fn remove_machine(cx: &mut Context, digest: &str) -> Result<Outcome, StateError> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Outcome::Updated(false)) };
-    if !planted(Bug::RemovalKeepsTokens)
-        && let Err(refusal) = revoke_access_tokens(cx, |token| machine.owns(token))?
-    {
+    if let Err(refusal) = revoke_access_tokens(cx, |token| machine.owns(token))? {
         return Ok(Outcome::Refused(refusal));
     }
     cx.txn.delete(Table::Machines, digest.as_bytes().to_vec());

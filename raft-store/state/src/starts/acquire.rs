@@ -18,7 +18,6 @@ use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, acquisition_blocker, hold};
 use holdfast_tables::codec::FORMAT_LEVEL_OWNED_FILES;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
 /// Acquires a key for a new backend. `template` is set once `StartReads::start_decision` has allowed a start.
@@ -155,9 +154,8 @@ fn assign_key(
 ) -> Result<BackendRecord, StateError> {
     let lease = cx.cluster()?.lease.or_ttl(base.ttl_ms);
     let holder = KeyHolder::Backend { id: spawn.backend_id.clone(), drone_id };
-    let expiry_ms = if planted(Bug::ExpiryWithoutMargin) { lease.hard_terminate_ms } else { lease.expiry_ms };
     let ends_a_backend = expired.is_some();
-    let token = hold(cx, key, expired, holder, expiry_ms, None)?;
+    let token = hold(cx, key, expired, holder, lease.expiry_ms, None)?;
 
     if ends_a_backend {
         // Reload the drone, because the expired backend that `hold` has ended may have been on it.

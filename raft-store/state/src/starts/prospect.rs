@@ -11,7 +11,6 @@ use crate::templates::{KeyVersionReads, TemplateReads, TemplateRecord, VersionRe
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 
 /// The predicted result of a [`crate::log::Command::Start`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,10 +35,7 @@ pub impl<R: ReadState> View<R> {
         by: &Starter,
         now_ms: u64,
     ) -> Result<Result<TemplateRecord, Refusal>, StateError> {
-        let template = match planted(Bug::StartIgnoresNamespaces) {
-            true => self.template(name)?,
-            false => self.template_in(&key.namespace, name)?,
-        };
+        let template = self.template_in(&key.namespace, name)?;
         let Starter::Url { user, issuer, issued_index, expires_at_ms } = by else {
             return Ok(template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned())));
         };

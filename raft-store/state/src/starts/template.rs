@@ -12,7 +12,6 @@ use crate::templates::{TemplateReads, Trial, VersionReads, put_trial};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
-use holdfast_types::planted::{Bug, planted};
 
 /// Extra idle time for a trial's backend: the trial passes only after a heartbeat and the leader's check.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
@@ -52,7 +51,6 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
         Starter::Leader => StartCause::Keep,
     };
     let undo = match kind {
-        _ if planted(Bug::OnlyTrialsAreUndone) && trial.is_none() => None,
         ChoiceKind::FirstStart => undo_for(cx, key, &start.backend_id, &template)?,
         _ => None,
     };

@@ -16,7 +16,6 @@ use crate::templates::{
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
-use holdfast_types::planted::{Bug, planted};
 use std::cmp::Ordering;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,11 +58,7 @@ pub impl<R: ReadState> View<R> {
             !versions.has_unproven_changes() && current.template.launch.options().files.is_some();
         let kind = match own_order.cmp(&self.version_order(name, current.version)?) {
             Ordering::Equal => ChoiceKind::Current,
-            Ordering::Greater
-                if versions.may_go_back_to != Some(current.version) && !planted(Bug::KeysFollowRollbacks) =>
-            {
-                ChoiceKind::Pinned
-            }
+            Ordering::Greater if versions.may_go_back_to != Some(current.version) => ChoiceKind::Pinned,
             _ if !can_be_undone => ChoiceKind::Current,
             _ if versions.has_given_up(current.version) => ChoiceKind::Pinned,
             _ if lacks_final_save(self, key, now_ms)? => ChoiceKind::Unsaved,

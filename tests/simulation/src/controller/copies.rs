@@ -10,7 +10,6 @@ use holdfast_state::files::{CopyReads, FilesAction, ReplicasCommand, ReplicasRec
 use holdfast_state::log::Command;
 use holdfast_tables::StateError;
 use holdfast_types::files::{CLUSTER_STORE, ReplicaId, SaveId, Voters};
-use holdfast_types::planted::{Bug, planted};
 use openraft::ChangeMembers;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -95,9 +94,7 @@ async fn read_object(controller: &Controller, object: StoreObject) -> Option<()>
 /// Adds an object to this copy. It is fetched unless it `is_sent`, and a manifest follows its pack.
 async fn take_object(controller: Arc<Controller>, object: StoreObject, is_sent: bool) -> Option<ReplicaId> {
     let copy = controller.copy_id()?;
-    if let StoreObject::Manifest(save) = object
-        && !planted(Bug::ManifestBeforePacks)
-    {
+    if let StoreObject::Manifest(save) = object {
         read_object(&controller, StoreObject::Pack(save)).await?;
         controller.write_object(copy, StoreObject::Pack(save))?;
     }

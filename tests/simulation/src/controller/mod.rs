@@ -35,7 +35,6 @@ use holdfast_raft_store::simulated::{
 use holdfast_state::backends::Launch;
 use holdfast_state::log::Command;
 use holdfast_types::files::FilesConfig;
-use holdfast_types::planted::{Bug, planted};
 use holdfast_types::run_options::RunOptions;
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
@@ -122,7 +121,6 @@ impl Controller {
         }
         let proposed = Proposed::new(proposal, self.stamper.clone(), anchor_ms);
         match SimRuntime::timeout(within, self.raft.client_write(proposed)).await {
-            Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
             Err(_) => Err(ProposeRefusal::Unknown("it was not applied in time".to_owned())),
             Ok(written) => answer_to(written),
         }
@@ -139,11 +137,6 @@ impl Controller {
     async fn read_index_here(&self) -> Option<ReadIndexReply> {
         if !self.leads() {
             return None;
-        }
-        if planted(Bug::ReadsAskNoMajority) {
-            let index = index_of(self.state.applied());
-            let term = self.raft.metrics().borrow_watched().current_term;
-            return Some(ReadIndexReply { index, term, now_ms: self.state.cluster_time_ms() });
         }
         let confirmations = &self.endpoint.confirmations;
         let number = confirmations.next_number();

@@ -12,7 +12,6 @@ use holdfast_raft_store::simulated::{
     APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, Member, Moment, ProposeRefusal, Pulse,
     ReadIndexReply, TypeConfig, Vote, predicted_response,
 };
-use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Select2};
 use openraft::base::{BoxFuture, BoxStream};
@@ -218,9 +217,6 @@ impl Link {
                     self.endpoint.confirmations.record(self.target, sent);
                 }
                 Ok(match response {
-                    Err(AppendError::Conflict { .. }) if planted(Bug::RefusalCountsAsAcknowledgement) => {
-                        Ok(last)
-                    }
                     // The peer protocol carries no hint.
                     Err(AppendError::Conflict { log_id, .. }) => {
                         Err(AppendError::Conflict { log_id, hint: None })

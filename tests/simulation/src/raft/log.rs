@@ -8,7 +8,6 @@ use crate::dice::Dice;
 use crate::invariants::observe;
 use crate::runtime::{SimRuntime, boot_ms, now_ns};
 use holdfast_raft_store::simulated::{LogEntry, LogId, Stamper, Vote};
-use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -236,11 +235,7 @@ impl RaftLogStorage<Simulated> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if planted(Bug::VoteNotSynced) {
-            self.send(Op::Vote(*vote, None));
-        } else {
-            self.wait(|done| Op::Vote(*vote, done)).await?;
-        }
+        self.wait(|done| Op::Vote(*vote, done)).await?;
         self.0.seen.lock().vote = Some(*vote);
         Ok(())
     }

@@ -13,8 +13,7 @@ use holdfast_raft_store::simulated::{
 use holdfast_state::entry::Wakeup;
 use holdfast_state::log::Proposal;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{Head, MemState, Table, Txn, View};
-use holdfast_types::planted::{Bug, planted};
+use holdfast_tables::{Head, MemState, Txn, View};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::{Watch, WatchReceiver, WatchSender};
@@ -256,12 +255,6 @@ impl RaftStateMachine<Simulated> for StateMachine {
         {
             let mut current = self.0.0.current.lock();
             *current = Current { image: Image::clone(&snapshot), head: None, durable_ns: now_ns() };
-            if planted(Bug::SnapshotWithoutATable) {
-                let rows = &mut current.image.rows;
-                let lost = rows.rows().filter(|((table, _), _)| *table == Table::KeyExpiry);
-                let lost = lost.map(|(place, _)| (place.clone(), None)).collect();
-                rows.commit(lost);
-            }
             let mut disk = self.0.0.disk.lock();
             disk.state = snapshot.clone();
             disk.snapshot = Some((meta.clone(), snapshot));

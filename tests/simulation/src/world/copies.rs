@@ -8,7 +8,6 @@ use crate::runtime::spawn_in;
 use holdfast_state::files::CopyReads;
 use holdfast_state::log::Command;
 use holdfast_types::files::{DirectoryId, SaveId};
-use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,10 +61,8 @@ impl StoreCopy {
     pub(super) fn empty(&mut self) {
         let destroyed = self.directory;
         self.objects.clear();
-        if !planted(Bug::EmptyDiskIsComplete) {
-            self.directory += 1;
-            self.cursor = 0;
-        }
+        self.directory += 1;
+        self.cursor = 0;
         observe(|it| it.saves_have_copies.replaced(destroyed, self.directory));
     }
 }

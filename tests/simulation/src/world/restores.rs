@@ -12,7 +12,6 @@ use holdfast_state::access::{AccessReads, AccessTokenRecord};
 use holdfast_state::machines::{MachineReads, MachineRecord};
 use holdfast_tables::codec::encode_at;
 use holdfast_tables::{ClusterRecord, MemState, MemberIdsRecord, RestoredRecord, Table, row_keys};
-use holdfast_types::planted::{Bug, planted};
 use openraft::Membership;
 use openraft::vote::RaftLeaderId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,9 +35,7 @@ pub struct Backup {
 impl Backup {
     /// `asked_ms` is `--quarantine`.
     fn quarantine_ms(&self, asked_ms: u64) -> u64 {
-        let ignores_ceiling = planted(Bug::QuarantineIgnoresCeiling);
-        let ttl_ms = if ignores_ceiling { self.cluster.lease.expiry_ms } else { self.cluster.ceiling_ms() };
-        ttl_ms.max(self.wait_left_ms).max(asked_ms)
+        self.cluster.ceiling_ms().max(self.wait_left_ms).max(asked_ms)
     }
 }
 

@@ -46,7 +46,6 @@ use crate::store::error::FilesError;
 use crate::transfer::disk::disk_error;
 use direct::DirectWrites;
 use holdfast_types::files::{SaveId, WATCHED_ENTRIES_MIN};
-use holdfast_types::planted::{Bug, planted};
 use inotify::{Event, Inotify, Refusal};
 use mirror::Name;
 use pool::Shortage;
@@ -287,7 +286,7 @@ impl Tracker {
                 Event::Overflow => has_overflowed = true,
             });
         }
-        if has_overflowed && !planted(Bug::OverflowIsIgnored) {
+        if has_overflowed {
             self.watches = None;
             self.has_overflowed = true;
             self.moves += 1;
@@ -309,7 +308,7 @@ impl Tracker {
                 .and_then(|inodes| Some((inodes, Inotify::new(pool, WatchFlags::empty())?)));
             self.watches = both.map(|(inodes, names)| Watches { inodes, names });
         }
-        if self.watches.is_none() || !(pool.has_watches() || planted(Bug::FailedWatchCounts)) {
+        if self.watches.is_none() || !pool.has_watches() {
             self.refuse();
         }
         !self.is_refused
@@ -334,16 +333,13 @@ impl Tracker {
         }
         let Some(Watches { inodes, names }) = &mut self.watches else { return false };
         let mut events = WatchFlags::ATTRIB | WatchFlags::MODIFY | WatchFlags::MOVE_SELF;
-        events.set(WatchFlags::OPEN, kind == Kind::File && !planted(Bug::OpenIsNoEvent));
+        events.set(WatchFlags::OPEN, kind == Kind::File);
         let mut added = Ok(());
         if kind == Kind::Directory {
             let moved = WatchFlags::MOVED_FROM | WatchFlags::MOVED_TO;
             added = names.add(id, fd, WatchFlags::CREATE | WatchFlags::DELETE | moved);
         }
         let added = added.and_then(|()| inodes.add(id, fd, events));
-        if planted(Bug::FailedWatchCounts) {
-            return true;
-        }
         if added == Err(Refusal::Limit) {
             self.refuse();
         }

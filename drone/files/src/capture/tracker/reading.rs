@@ -21,7 +21,6 @@ use crate::format::chunk::BLOCK_BYTES;
 use crate::format::tree::check_size;
 use crate::store::error::Result;
 use crate::transfer::disk::{open_file, read_blocks};
-use holdfast_types::planted::{Bug, planted};
 use rustix::fs::SeekFrom;
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -63,7 +62,6 @@ impl<'a> WriterCache<'a> {
     fn rules_out_direct_writes(&self, file: &File, tracker: &Tracker) -> bool {
         let Some(writers) = self.writers else { return false };
         !self.may_write_directly.get_or_init(|| writers.may_write_directly())
-            || planted(Bug::TrustDuringDirectIo)
             || tracker.direct_writes.wait(file, &tracker.dir).is_ok()
     }
 }
@@ -246,8 +244,7 @@ impl Tracker {
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {
             return Ok(false);
         };
-        let is_watched =
-            (try_lease(&file).is_ok() || planted(Bug::WatchWithoutLease)) && self.watch_file(id, &file);
+        let is_watched = try_lease(&file).is_ok() && self.watch_file(id, &file);
         if !self.observe_open(id, file.as_fd())? && is_watched {
             self.candidates.remove(&id);
         }
@@ -257,7 +254,7 @@ impl Tracker {
     /// Watches the file. Returns true if inotify will report an event before any further write. The caller
     /// must then recheck the file's metadata.
     fn watch_file(&mut self, id: Id, file: &File) -> bool {
-        self.watch(id, file.as_fd()) && (try_lease(file).is_ok() || planted(Bug::WatchWithoutLease))
+        self.watch(id, file.as_fd()) && try_lease(file).is_ok()
     }
 }
 
@@ -274,7 +271,7 @@ fn finish_writes(file: &File) -> io::Result<()> {
     let flags =
         libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // Btrfs hands pages to its compression threads, and only a second call waits for those.
-    for _ in 0..if planted(Bug::TrustWithoutWriteback) { 0 } else { 2 } {
+    for _ in 0..2 {
         // SAFETY: `sync_file_range` takes no pointer, and the descriptor is open.
         if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } != 0 {
             return Err(io::Error::last_os_error());

@@ -9,7 +9,6 @@ use crate::format::tree::{DEPTH_MAX, Kind, check_count, check_depth, check_names
 use crate::store::error::{FilesError, Result};
 use crate::transfer::disk::{Inode, disk_error, inode, inspect, names};
 use holdfast_types::files::WATCHED_ENTRIES_MIN;
-use holdfast_types::planted::{Bug, planted};
 use rustix::fs::{self, AtFlags, Stat};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -33,9 +32,7 @@ impl Tracker {
     ///
     /// Most concurrent changes are left to the next call, so that busy writers cannot prolong this call.
     pub fn refresh(&mut self, purpose: Purpose, pace: Pace<'_>) -> Result<bool> {
-        if purpose != Purpose::Stop || !planted(Bug::NoDrainInStop) {
-            self.drain();
-        }
+        self.drain();
         let mut dirs = self.open_root()?;
         self.is_refused = false;
         self.purpose = purpose;
@@ -248,7 +245,7 @@ impl Tracker {
             }
             dirs.forget();
             // Exclusions and the depth limit apply when a directory is listed, so relist the moved subtree.
-            let has_patterns = !self.exclude.is_empty() && !planted(Bug::RenameKeepsExclusions);
+            let has_patterns = !self.exclude.is_empty();
             for (below, distance) in self.mirror.directories_below(id) {
                 if has_patterns || depth + distance >= DEPTH_MAX {
                     self.mirror[below].needs_listing = true;

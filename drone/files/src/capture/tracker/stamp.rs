@@ -2,7 +2,6 @@
 
 use crate::format::tree::{Kind, Node};
 use crate::transfer::disk::file_type;
-use holdfast_types::planted::{Bug, planted};
 use rustix::fs::{FileType, Stat};
 use rustix::time::{ClockId, clock_gettime};
 use std::io;
@@ -85,10 +84,7 @@ impl Stamp {
             mtime_nanos: stat.st_mtime_nsec.min(999_999_999) as u32,
             size: if kind == Kind::File { stat.st_size as u64 } else { 0 },
         };
-        let changed = match planted(Bug::StampWithoutCtime) {
-            false => nanoseconds(stat.st_ctime, stat.st_ctime_nsec as i64),
-            true => nanoseconds(node.mtime_seconds, node.mtime_nanos.into()),
-        };
+        let changed = nanoseconds(stat.st_ctime, stat.st_ctime_nsec as i64);
         Some(Self { node, changed })
     }
 
@@ -101,7 +97,7 @@ impl Stamp {
     /// is far in the future.
     pub(super) fn is_fresh(&self) -> bool {
         let now = now(ClockId::RealtimeCoarse);
-        self.latest() >= now && self.changed <= now + SECOND_NS && !planted(Bug::TrustFreshStamp)
+        self.latest() >= now && self.changed <= now + SECOND_NS
     }
 
     /// Returns true if the inode has changed after `moment`, but its mtime is before `moment`.

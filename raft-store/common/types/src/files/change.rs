@@ -5,7 +5,6 @@ use super::{
     SaveProblem, SaveProblemKind,
 };
 use crate::backend::message;
-use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -175,10 +174,6 @@ impl FilesRecord {
                 Verdict::Done
             }
             FilesChange::Commit { parent, save } => {
-                if planted(Bug::CommitIgnoresToken) && save.id.generation != self.generation {
-                    self.set_head(save, now);
-                    return Verdict::Done;
-                }
                 if !is_home || save.id.generation != self.generation {
                     return Verdict::Fenced;
                 }

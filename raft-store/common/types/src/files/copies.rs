@@ -3,7 +3,6 @@
 //! A *replica* is a directory with a random id, which is lost along with its content. A controller's
 //! confirmations for one directory therefore never count for an empty directory that replaces it.
 
-use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,9 +52,6 @@ impl Voters {
     /// Returns true if `replicas` are a majority of each voter set, which a save needs to be committed.
     pub fn are_enough(&self, replicas: &[ReplicaId]) -> bool {
         let counts = |member| replicas.iter().any(|replica| replica.member == member && self.knows(*replica));
-        if planted(Bug::CommitOnOneCopy) {
-            return self.sets.iter().flatten().any(|member| counts(*member));
-        }
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
@@ -77,7 +73,7 @@ impl Voters {
             })
         };
         let are_noted = self.sets.iter().all(|set| have_reached(set, self.index));
-        (are_noted && have_reached(next, wanted.max(self.index))) || planted(Bug::RemovalDoesNotWait)
+        are_noted && have_reached(next, wanted.max(self.index))
     }
 
     /// Returns the voters in the form that a directory records while the cluster owns the store in `epoch`.
