@@ -15,7 +15,7 @@ read -ra suites <<<"${SUITES:-${BUSY[*]} ${WAITING[*]} ${COMPUTING[*]}}"
 # The commit and all uncommitted changes. These settings make a suite shorter, so its result then counts only for them.
 sources=$({
     git rev-parse HEAD && git diff --binary HEAD && git ls-files -z --others --exclude-standard | xargs -0r sha256sum &&
-        echo "${APPS-},${EXAMPLES-},${FILTER-},${FUZZ_SECONDS-},${MODEL_FLAGS-},${STORES-},${TARGETS-}"
+        echo "${APPS-},${BUGS-},${EXAMPLES-},${FILTER-},${FUZZ_SECONDS-},${MODEL_FLAGS-},${STORES-},${TARGETS-}"
 } | sha256sum) || exit
 results=target/test-all/${sources:0:12}
 mkdir -p "$results" || exit

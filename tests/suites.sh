@@ -7,13 +7,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly RELEASED=9b460cc2
 readonly SOAK=(--profile soak --features jemalloc)
-readonly PLANTED=--features=holdfast-simulation/planted
-
-# Builds what the tests on real processes start. Arguments go to cargo.
-build_programs() {
-    cargo build --bin=holdfast{,-controller,-drone,-guard,-proxy} --bin=test-{backend,locker,s3} --bin=torture \
-        --example={connect,documents,election,fencing,lock} "$@"
-}
 
 # Arguments go to nextest.
 run_tests() {
@@ -152,16 +145,15 @@ task_model() { ## explore the models within large bounds; a quarter of an hour o
     cargo run "${SOAK[@]}" --bin holdfast-model -- ${MODEL_FLAGS-}
 }
 
-task_planted() { ## plant bugs one after the other, and see that `make test` finds each; needs root
+task_planted() { ## apply each patch of tests/planted to a copy, and see that `make test` catches it; BUGS="name name"; needs root
     .ci/prerequisites.sh test
     install_nextest
-    tests/planted/run.sh --workspace --exclude=holdfast-{bench,fuzz,model} --tests "$PLANTED"
+    tests/planted/run.sh
 }
 
 task_planted_torture() { ## the same for the torture
     .ci/prerequisites.sh test
-    build_programs "$PLANTED"
-    tests/planted/torture.sh target/debug/torture
+    tests/planted/torture.sh
 }
 
 task_simulation() { ## SEEDS=10000 clusters on all cores, for at most MINUTES=180; continues an earlier run; not in test-all

@@ -4,6 +4,13 @@
 cargo() { command "${CARGO:-cargo}" "$@"; }
 make() { command make --no-print-directory "$@"; }
 
+# Builds what the tests on real processes start. Arguments go to cargo.
+# shellcheck disable=SC2120 # most callers have none
+build_programs() {
+    cargo build --bin=holdfast{,-controller,-drone,-guard,-proxy} --bin=test-{backend,locker,s3} --bin=torture \
+        --example={connect,documents,election,fencing,lock} "$@"
+}
+
 # run_task SCRIPT COMMAND NAME: runs that task of the script, or lists them all, each after the command that runs it.
 run_task() {
     local task=task_${3//-/_}
