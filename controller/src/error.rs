@@ -11,7 +11,7 @@ use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_copies::ReplicaError;
 use holdfast_raft_store::BackupRefused;
 use holdfast_raft_store::{InitError, MemberError, ProposeError, ReadError};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{CommandError, Outcome, Refusal, UnexpectedOutcome};
 use holdfast_tables::StateError;
 use serde_json::{Value, json};
 
@@ -101,14 +101,6 @@ impl Failure {
         Self::new(ApiErrorKind::NoLeader, "this controller is stopping; nothing was done")
     }
 
-    /// Converts a refusal to its error. Any other `outcome` is a bug, and becomes an internal error.
-    pub fn unexpected(outcome: &Outcome) -> Self {
-        match outcome {
-            Outcome::Refused(refusal) => refusal.clone().into(),
-            other => Self::new(ApiErrorKind::Other, format!("unexpected outcome {other:?}")),
-        }
-    }
-
     pub fn status(&self) -> StatusCode {
         self.status.unwrap_or_else(|| {
             StatusCode::from_u16(self.kind.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
@@ -145,6 +137,25 @@ impl From<ReadError> for Failure {
 impl From<StateError> for Failure {
     fn from(error: StateError) -> Self {
         Self::new(ApiErrorKind::Other, format!("reading the state failed: {error}"))
+    }
+}
+
+impl From<CommandError> for Failure {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Refused(refusal) => refusal.into(),
+            CommandError::State(error) => error.into(),
+        }
+    }
+}
+
+impl From<UnexpectedOutcome> for Failure {
+    /// Converts a refusal to its error. Any other outcome is a bug, and becomes an internal error.
+    fn from(unexpected: UnexpectedOutcome) -> Self {
+        match *unexpected.0 {
+            Outcome::Refused(refusal) => refusal.into(),
+            _ => Self::new(ApiErrorKind::Other, unexpected.to_string()),
+        }
     }
 }
 

@@ -3,9 +3,9 @@
 
 #![allow(clippy::print_stdout, reason = "the example prints its steps")]
 
-use holdfast_keys::{Lock, LockToken};
+use holdfast_keys::{Grant, Lock, LockToken};
 use holdfast_raft_store::{Answer, InitRequest, ProposeError, Store, StoreConfig, Waiting};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_types::KeyConfig;
 use std::error::Error;
@@ -24,17 +24,16 @@ async fn propose(store: &Store, command: Command) -> Result<Answer, ProposeError
 async fn acquire(store: &Store, holder: &str) -> Result<u64, Box<dyn Error>> {
     let key = KeyConfig { namespace: "demo".into(), name: "room".into(), tag: String::new() };
     let lock = Lock { key, holder: holder.into(), expiry_ms: Some(TTL_MS) };
-    match propose(store, Command::Lock(lock)).await?.outcome {
-        Outcome::Locked { token, .. } => Ok(token),
-        refused => Err(format!("{holder} did not get the key: {refused:?}").into()),
-    }
+    let Grant { token, .. } = propose(store, Command::Lock(lock)).await?.outcome.reply()?;
+    Ok(token)
 }
 
 /// Renews the key, checks that it keeps its token, and returns when it expires in cluster time.
 async fn renew(store: &Store, token: u64) -> Result<u64, Box<dyn Error>> {
     let held = LockToken { namespace: "demo".into(), name: "room".into(), token };
     let answer = propose(store, Command::RenewLock(held)).await?;
-    assert!(matches!(answer.outcome, Outcome::Locked { token: kept, .. } if kept == token), "{answer:?}");
+    let grant: Grant = answer.outcome.reply()?;
+    assert_eq!(grant.token, token);
     Ok(answer.cluster_time_ms + TTL_MS)
 }
 
@@ -79,16 +78,17 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("alice renews it again: still token {token}");
 
     let revoke = Command::RevokeKey { namespace: "demo".into(), name: "room".into() };
-    assert_eq!(propose(store, revoke.clone()).await?.outcome, Outcome::Refused(Refusal::NotExpired));
+    let refusal: Refusal = propose(store, revoke.clone()).await?.outcome.reply()?;
+    assert_eq!(refusal, Refusal::NotExpired);
     println!("a revocation is refused, because alice may still be at work");
     while store.linearizable(DEADLINE).await?.now_ms < expires_at_ms {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    match propose(store, revoke).await?.outcome {
-        Outcome::Updated(true) => println!("her lease runs out, and the key is revoked"),
+    match propose(store, revoke).await?.outcome.reply()? {
+        Ok(Changed(_)) => println!("her lease runs out, and the key is revoked"),
         // The leader also frees expired keys by itself, and now and then it is faster.
-        Outcome::Refused(Refusal::NoSuchKey) => println!("her lease runs out, and the leader frees the key"),
-        refused => return Err(format!("the expired key was not revoked: {refused:?}").into()),
+        Err(Refusal::NoSuchKey) => println!("her lease runs out, and the leader frees the key"),
+        Err(refusal) => return Err(format!("the expired key was not revoked: {refusal}").into()),
     }
 
     let next_token = acquire(store, "bob").await?;

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_api::files_copies::{KeyRollback, TakeOverPlan};
 use holdfast_files::{Folder, ObjectName, Store, claim_object, parse_claim};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Accepted, Outcome};
 use holdfast_state::files::{CopyReads, FileReads, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_tables::row_keys;
@@ -334,7 +334,8 @@ impl TakeOver<'_> {
             let action = FilesAction::Adopt { key: key.clone(), save, may_have_lost };
             let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 0, action };
             let confirmed = ReplicasCommand::Confirmed { copies: replicas.clone(), command };
-            if raft.propose(Command::Copies(Box::new(confirmed))).await == Ok(Outcome::Updated(true)) {
+            let adopted = raft.propose(Command::Copies(Box::new(confirmed))).await;
+            if let Ok(Ok(Accepted(true))) = adopted.map(Outcome::reply) {
                 return Ok(());
             }
             if let Some(save) = save {

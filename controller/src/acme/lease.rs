@@ -5,7 +5,7 @@ use crate::app::App;
 use crate::error::Failure;
 use holdfast_acme::AcmeError;
 use holdfast_state::certificates::{ORDER_LEASE_MS, OrderStep, TlsCommand};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::Accepted;
 use holdfast_state::log::Command;
 use holdfast_tables::StateError;
 use std::time::Duration;
@@ -25,12 +25,11 @@ pub enum AttemptError {
     State(#[from] StateError),
 }
 
-/// Proposes a TLS command, and returns whether it took effect.
+/// Proposes a TLS command, and returns whether it was accepted.
 pub async fn propose(app: &App, command: TlsCommand) -> Result<bool, Failure> {
-    match app.proposals.proposer.propose_until_known(&Command::Tls(Box::new(command))).await?.outcome {
-        Outcome::Refused(refusal) => Err(refusal.into()),
-        outcome => Ok(matches!(outcome, Outcome::Updated(true))),
-    }
+    let answer = app.proposals.proposer.propose_until_known(&Command::Tls(Box::new(command))).await?;
+    let Accepted(is_accepted) = answer.outcome.reply()?;
+    Ok(is_accepted)
 }
 
 pub struct NameLease {

@@ -9,7 +9,7 @@ use crate::error::Failure;
 use crate::files::confirmed;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::{FilesRecord, Verdict};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::FilesVerdict;
 use holdfast_state::files::{CodeAction, FilesAction, FilesCommand};
 
 /// Returns the error for a write by an upload that was superseded or has expired.
@@ -28,11 +28,10 @@ pub async fn propose(
 ) -> Result<(FilesRecord, u64), Failure> {
     let action = FilesAction::Code { template: template.to_owned(), action };
     let answer = confirmed::propose(app, FilesCommand { store: store.to_owned(), epoch, action }).await?;
-    match answer.outcome {
-        Outcome::Files(Verdict::Done, record) => Ok((*record, answer.index)),
-        Outcome::Files(Verdict::Wait, _) => Err(unavailable("too few controllers have confirmed it")),
-        Outcome::Files(..) => Err(fenced()),
-        other => Err(Failure::unexpected(&other)),
+    match answer.outcome.reply()? {
+        FilesVerdict(Verdict::Done, record) => Ok((*record, answer.index)),
+        FilesVerdict(Verdict::Wait, _) => Err(unavailable("too few controllers have confirmed it")),
+        FilesVerdict(..) => Err(fenced()),
     }
 }
 

@@ -32,6 +32,6 @@ pub(super) async fn read_unless_free(
 pub(super) fn find(plan: &Plan, point: &ReadPoint) -> Result<Option<FoundBackend>, Failure> {
     let Some(record) = point.view.held_key(&plan.key, point.now_ms)? else { return Ok(None) };
     let template = plan.template.as_ref().map(|template| template.name.as_str());
-    let (backend_id, backend) = point.view.backend_for(&plan.key, template, record)??;
+    let (backend_id, backend) = point.view.backend_for(&plan.key, template, record)?;
     Ok(Some(FoundBackend { backend_id, backend }))
 }

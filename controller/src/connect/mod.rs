@@ -40,8 +40,8 @@ use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, KeyConfig};
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::{BackendReads, Launch, outcome_of_found};
-use holdfast_state::entry::{Holder, Idempotency, IdempotencyRecord, Outcome, Refusal};
+use holdfast_state::backends::{BackendReads, Launch, acquisition_of};
+use holdfast_state::entry::{Acquisition, Holder, Idempotency, IdempotencyRecord, Refusal};
 use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use leaving::LeavingBackend;
@@ -271,21 +271,13 @@ pub enum ConnectState {
     Leaving(Box<Holder>),
 }
 
-/// Converts the outcome of a proposal or a read into the connect's next state.
-pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<ConnectState, Failure> {
-    let done = |holder, spawned, own_ttl_ms| ConnectState::Done {
-        holder: Box::new(holder),
-        spawned,
-        own_ttl_ms,
-        as_of,
-        replayed,
-    };
-    match outcome {
-        Outcome::Acquired(holder) => Ok(done(holder, true, None)),
-        Outcome::Found(holder) => Ok(done(holder, false, None)),
-        Outcome::HeldFor { holder, is_new, ttl_ms } => Ok(done(holder, is_new, Some(ttl_ms))),
-        Outcome::Leaving(holder) => Ok(ConnectState::Leaving(Box::new(holder))),
-        other => Err(Failure::unexpected(&other)),
+/// Converts the result of a proposal or a read into the connect's next state.
+pub fn step(acquisition: Acquisition, as_of: AsOf, replayed: bool) -> ConnectState {
+    match acquisition {
+        Acquisition::Held { holder, is_new, own_ttl_ms } => {
+            ConnectState::Done { holder, spawned: is_new, own_ttl_ms, as_of, replayed }
+        }
+        Acquisition::Leaving(holder) => ConnectState::Leaving(holder),
     }
 }
 
@@ -295,12 +287,12 @@ fn decide(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failur
         None => point.view.find_backend(&plan.key, point.now_ms)?,
         Some(template) => {
             match point.view.start_decision(&plan.key, &template.name, &plan.starter(), point.now_ms)? {
-                StartDecision::Settled(outcome) => Some(outcome),
+                StartDecision::Held(found) => Some(found),
                 StartDecision::Free(_) => None,
             }
         }
     };
-    found.map(|outcome| step(outcome, AsOf::read_at(point), false)).transpose()
+    Ok(found.map(|found| step(found, AsOf::read_at(point), false)))
 }
 
 pub struct Requester<'a> {
@@ -383,7 +375,7 @@ impl Connect<'_> {
                 return Ok(None);
             }
             let files = backend.start.as_mut().and_then(|start| start.files.take());
-            let state = step(outcome_of_found(&backend_id, backend), AsOf::read_at(point), false)?;
+            let state = step(acquisition_of(&backend_id, backend), AsOf::read_at(point), false);
             return Ok(Some((state, files)));
         }
         if let Some(idempotency) = idempotency
@@ -522,24 +514,25 @@ async fn propose(
         }
         let command = plan.acquire(placed.clone().unwrap_or_default());
         let answer = app.propose(command, idempotency.cloned()).await?;
-        is_refused = answer.outcome == Outcome::Refused(Refusal::NoDrone);
-        match answer.outcome {
+        let acquired: Result<Acquisition, Refusal> = answer.outcome.reply()?;
+        is_refused = acquired == Err(Refusal::NoDrone);
+        match acquired {
             // Retry on `NoDrone`: drones may have just reconnected, or their heartbeats predate an outage.
             _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
             }
-            Outcome::Refused(Refusal::BackendIdUsed(_))
+            Err(Refusal::BackendIdUsed(_))
                 if id_tries < ID_TRIES_MAX
                     && plan.spawn.as_ref().is_none_or(|spawn| spawn.config.id.is_none()) =>
             {
                 id_tries += 1;
             }
-            outcome => {
+            acquired => {
                 let index = match idempotency {
                     Some(idempotency) if answer.replayed => first_index(app, plan, idempotency).await?,
                     _ => answer.index,
                 };
-                return step(outcome, AsOf { now_ms: answer.cluster_time_ms, index }, answer.replayed);
+                return Ok(step(acquired?, AsOf { now_ms: answer.cluster_time_ms, index }, answer.replayed));
             }
         }
     }

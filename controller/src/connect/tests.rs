@@ -7,6 +7,7 @@ use holdfast_api::limits::{
     KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, NAME_BYTES_MAX, WAIT_MS_DEFAULT,
     WAIT_MS_MAX,
 };
+use holdfast_state::entry::Outcome;
 use serde_json::json;
 
 fn holder(tag: &str, state: BackendState) -> Holder {
@@ -40,6 +41,7 @@ fn a_held_key_is_found_waited_for_or_refused() {
         as_of: at,
         replayed: false,
     };
+    let step = |outcome: Outcome, at, replayed| Ok::<_, Failure>(step(outcome.reply()?, at, replayed));
     assert_eq!(step(Outcome::Found(ready.clone()), at, false), Ok(done(false)));
     assert_eq!(step(Outcome::Acquired(ready.clone()), at, false), Ok(done(true)));
     assert_eq!(step(Outcome::Leaving(ready.clone()), at, false), Ok(ConnectState::Leaving(Box::new(ready))));

@@ -6,7 +6,7 @@ use crate::error::Failure;
 use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::FilesVerdict;
 use holdfast_state::files::{CheckpointAction, FileReads, FilesAction, FilesCommand};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, View};
@@ -58,16 +58,15 @@ pub async fn propose(
     action: CheckpointAction,
 ) -> Result<FilesRecord, Failure> {
     let action = FilesAction::Checkpoint { key: key.clone(), action };
-    match confirmed::propose(app, FilesCommand { store: store.to_owned(), epoch, action }).await?.outcome {
-        Outcome::Files(Verdict::Done, record) => Ok(*record),
-        Outcome::Files(Verdict::Wait, _) => {
+    let answer = confirmed::propose(app, FilesCommand { store: store.to_owned(), epoch, action }).await?;
+    match answer.outcome.reply()? {
+        FilesVerdict(Verdict::Done, record) => Ok(*record),
+        FilesVerdict(Verdict::Wait, _) => {
             Err(Failure::files_unavailable("too few controllers have confirmed the save"))
         }
-        Outcome::Files(..) => Err(Failure::new(
+        FilesVerdict(..) => Err(Failure::new(
             ApiErrorKind::ChangeUnsafe,
             "the key's lock has expired, or its store was taken over meanwhile; try again",
         )),
-        Outcome::Refused(refusal) => Err(refusal.into()),
-        other => Err(Failure::unexpected(&other)),
     }
 }

@@ -9,7 +9,7 @@ use holdfast_api::files_copies::{KeyHead, MoveFiles};
 use holdfast_api::files_record::Verdict;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_raft_store::StateHandle;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Accepted, FilesVerdict, Stale};
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
 use holdfast_tables::{StateError, View};
 
@@ -51,10 +51,9 @@ async fn own_target(app: &App, MoveFiles { from, to, epoch, .. }: &MoveFiles) ->
     }
     let own =
         FilesCommand { store: to.clone(), epoch: *epoch, action: FilesAction::Own { awaited: Vec::new() } };
-    match confirmed::propose(app, own).await?.outcome {
-        Outcome::Updated(true) => app.read_back().await.map(drop),
-        Outcome::Updated(false) => refused(format!("{to} is on record with epoch {epoch} or a later one")),
-        other => Err(Failure::unexpected(&other)),
+    match confirmed::propose(app, own).await?.outcome.reply()? {
+        Accepted(true) => app.read_back().await.map(drop),
+        Accepted(false) => refused(format!("{to} is on record with epoch {epoch} or a later one")),
     }
 }
 
@@ -74,16 +73,15 @@ async fn move_key(app: &App, request: &MoveFiles, key: &KeyHead) -> Result<Optio
     let answer =
         confirmed::propose(app, FilesCommand { store: request.to.clone(), epoch: request.epoch, action })
             .await?;
-    let why = match &answer.outcome {
-        Outcome::Files(Verdict::Done, _) => return Ok(None),
-        Outcome::Files(Verdict::Unavailable, _) => {
+    let why = match answer.outcome.reply()? {
+        Ok(FilesVerdict(Verdict::Done, _)) => return Ok(None),
+        Ok(FilesVerdict(Verdict::Unavailable, _)) => {
             "it is held, has unsaved changes, or waits for a drone to undo a failed start"
         }
-        Outcome::Files(Verdict::Changed, _) => "it has been saved again",
-        Outcome::Files(Verdict::Fenced, _) => "its files are in a third store",
-        Outcome::Files(Verdict::Wait, _) => "too few controllers have confirmed its save",
-        Outcome::Updated(false) => "the epoch of the target has changed",
-        other => return Err(Failure::unexpected(other)),
+        Ok(FilesVerdict(Verdict::Changed, _)) => "it has been saved again",
+        Ok(FilesVerdict(Verdict::Fenced, _)) => "its files are in a third store",
+        Ok(FilesVerdict(Verdict::Wait, _)) => "too few controllers have confirmed its save",
+        Err(Stale) => "the epoch of the target has changed",
     };
     Ok(Some(why.to_owned()))
 }

@@ -17,7 +17,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::backends::DroneReads;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{FilesVerdict, Outcome};
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_tables::StateError;
@@ -98,7 +98,7 @@ impl QueryingDrone {
             FilesQuery::Own { epoch } => self.own(epoch).await?,
             FilesQuery::Listed { epoch } => {
                 let listed = FilesAction::Listed { data_id: self.data_id.clone() };
-                self.apply(&self.propose(epoch, listed).await?).await?;
+                self.apply(self.propose(epoch, listed).await?.index).await?;
             }
         }
         self.with_store(verdict, keys).await.map_err(failed)
@@ -115,7 +115,7 @@ impl QueryingDrone {
             return Err(FilesFailure::Refused(why.to_owned()));
         }
         let awaited = if epoch > 1 { self.scan(Self::data_ids).await? } else { Vec::new() };
-        self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await
+        self.apply(self.propose(epoch, FilesAction::Own { awaited }).await?.index).await
     }
 
     /// Returns the verdict to reply with if this drone may not make `change`, and otherwise `None`.
@@ -222,9 +222,9 @@ impl QueryingDrone {
         }
     }
 
-    /// Waits until this replica has applied the entry of `answer`.
-    async fn apply(&self, answer: &Answer) -> Result<(), FilesFailure> {
-        self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)
+    /// Waits until this replica has applied the entry at `index`.
+    async fn apply(&self, index: u64) -> Result<(), FilesFailure> {
+        self.app.store.wait_applied(index, APPLY_DEADLINE).await.map_err(failed)
     }
 
     async fn change(
@@ -239,9 +239,7 @@ impl QueryingDrone {
         let opens = matches!(change, FilesChange::Open { .. });
         let drone = Some((self.drone_id, self.data_id.clone()));
         let answer = self.propose(epoch, FilesAction::Change { key: key.clone(), drone, change }).await?;
-        let Outcome::Files(verdict, record) = &answer.outcome else {
-            return Err(failed(Failure::unexpected(&answer.outcome)));
-        };
+        let FilesVerdict(verdict, record) = answer.outcome.reply().map_err(failed)?;
         if let Some(loss) = record.loss.as_ref().filter(|loss| opens && loss.at_ms == answer.cluster_time_ms)
         {
             let save = loss.resumed_from.map_or_else(|| "none".to_owned(), |save| save.id.to_string());
@@ -258,10 +256,10 @@ impl QueryingDrone {
         }
         // The reply takes the store's ownership epoch from this replica, so wait if it may lag.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
-        if *verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
-            self.apply(&answer).await?;
+        if verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
+            self.apply(answer.index).await?;
         }
-        Ok((*verdict, FilesRecord::clone(record)))
+        Ok((verdict, *record))
     }
 
     /// Stores a small save on the replicas and commits it. Returns [`Verdict::Wait`] on any problem, so that
@@ -287,8 +285,8 @@ impl QueryingDrone {
         let action = FilesAction::Change { key, drone, change: FilesChange::Commit { parent, save } };
         let command = FilesCommand { store: self.store.clone(), epoch, action };
         let confirmed = Command::Copies(Box::new(ReplicasCommand::Confirmed { copies, command }));
-        match self.app.propose(confirmed, None).await.map_err(failed)?.outcome {
-            Outcome::Files(Verdict::Done, record) => Ok((Verdict::Done, *record)),
+        match self.app.propose(confirmed, None).await.map_err(failed)?.outcome.reply() {
+            Ok(FilesVerdict(Verdict::Done, record)) => Ok((Verdict::Done, *record)),
             _ => Ok((Verdict::Wait, record)),
         }
     }

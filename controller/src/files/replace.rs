@@ -8,10 +8,10 @@ use holdfast_api::files::FilesCommit;
 use holdfast_api::files_record::{FilesChange, Home, Verdict};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_keys::{KeyHolder, KeyReads, LockToken};
+use holdfast_keys::{Grant, KeyHolder, KeyReads, LockToken};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, DroneReads};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Accepted, FilesVerdict, Refusal};
 use holdfast_state::files::{FILES_AWAITED_MAX, FileReads, FilesAction, FilesCommand, RESERVED_BY};
 use holdfast_state::log::Command;
 use std::collections::BTreeSet;
@@ -96,20 +96,21 @@ pub async fn reserve(
     store: &str,
     epoch: u64,
 ) -> Result<(u64, LeaseConfig), Failure> {
-    match app.propose(command(store, epoch, FilesAction::Reserve { key: key.clone() }), None).await?.outcome {
-        Outcome::Locked { token, lease } => Ok((token, lease)),
-        Outcome::Refused(Refusal::Held { holder }) if holder == RESERVED_BY => Err(Failure::new(
+    let answer = app.propose(command(store, epoch, FilesAction::Reserve { key: key.clone() }), None).await?;
+    match answer.outcome.reply()? {
+        Ok(Grant { token, lease }) => Ok((token, lease)),
+        Err(Refusal::Held { holder }) if holder == RESERVED_BY => Err(Failure::new(
             ApiErrorKind::KeyHeld,
             "the key is held by holdfast files for another import, restore or deletion; try again after it",
         )),
-        Outcome::Refused(Refusal::Held { holder }) => Err(Failure::new(
+        Err(Refusal::Held { holder }) => Err(Failure::new(
             ApiErrorKind::KeyHeld,
             format!(
                 "the key is held by, or kept for, {holder}. Terminate its backend, or wait until that has ended; if the key is kept \
                  or has key URLs, run `holdfast keys prevent-renewal` before that. `holdfast files restore --restart` does all that itself"
             ),
         )),
-        other => Err(Failure::unexpected(&other)),
+        Err(refusal) => Err(refusal.into()),
     }
 }
 
@@ -201,24 +202,21 @@ pub async fn commit(
     let home = app.store.local().view.files(key)?.and_then(|record| record.home);
     let change =
         FilesAction::Change { key: key.clone(), drone: None, change: FilesChange::Replace { parent, save } };
-    match confirmed::propose(app, FilesCommand { store, epoch: id.generation.epoch, action: change })
-        .await?
-        .outcome
-    {
-        Outcome::Files(Verdict::Done, _) => {
+    let command = FilesCommand { store, epoch: id.generation.epoch, action: change };
+    match confirmed::propose(app, command).await?.outcome.reply()? {
+        FilesVerdict(Verdict::Done, _) => {
             unlock(app, key, id.generation.token).await;
             invalidate_working_copy(app, key, home);
             Ok(())
         }
-        Outcome::Files(Verdict::Fenced, _) => Err(Failure::new(
+        FilesVerdict(Verdict::Fenced, _) => Err(Failure::new(
             ApiErrorKind::NotHolder,
             "the token of this save does not hold the lock of an import into this store, or no longer; import again",
         )),
-        Outcome::Files(..) => Err(Failure::new(
+        FilesVerdict(..) => Err(Failure::new(
             ApiErrorKind::ChangeUnsafe,
             "the key's last save is not this save's parent, or this cluster does not own the store in its epoch; import again",
         )),
-        other => Err(Failure::unexpected(&other)),
     }
 }
 
@@ -237,8 +235,7 @@ pub async fn await_files(
     awaited.sort_unstable();
     awaited.dedup();
     awaited.truncate(FILES_AWAITED_MAX);
-    match app.propose(command(store, epoch, FilesAction::Own { awaited }), None).await?.outcome {
-        Outcome::Updated(_) => Ok(()),
-        other => Err(Failure::unexpected(&other)),
-    }
+    let answer = app.propose(command(store, epoch, FilesAction::Own { awaited }), None).await?;
+    let Accepted(_) = answer.outcome.reply()?;
+    Ok(())
 }

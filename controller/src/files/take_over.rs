@@ -17,7 +17,7 @@ use holdfast_copies::TakeOverError;
 use holdfast_files::Owner;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::Accepted;
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -123,11 +123,7 @@ async fn own(app: &App, epoch: u64) -> Result<(), Failure> {
     let awaited = tokio::task::spawn_blocking(move || awaited_drones(&view, CLUSTER_STORE)).await;
     let awaited = awaited.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))??;
     let action = FilesAction::Own { awaited: awaited.into_iter().collect() };
-    match confirmed::propose(app, FilesCommand { store: CLUSTER_STORE.to_owned(), epoch, action })
-        .await?
-        .outcome
-    {
-        Outcome::Updated(_) => Ok(()),
-        other => Err(Failure::unexpected(&other)),
-    }
+    let command = FilesCommand { store: CLUSTER_STORE.to_owned(), epoch, action };
+    let Accepted(_) = confirmed::propose(app, command).await?.outcome.reply()?;
+    Ok(())
 }

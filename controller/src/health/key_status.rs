@@ -10,7 +10,7 @@ use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, Presence};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Refusal, catch_refusal};
 use holdfast_state::kept::KeptReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use holdfast_state::templates;
@@ -99,8 +99,9 @@ fn why_free<R: ReadState>(
     let refusal = match template {
         None => why_unavailable(view, &key, now_ms)?.or(view.backoff_refusal(&key, now_ms)?),
         Some(name) => {
-            match view.start_decision(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
-                StartDecision::Free(record) => {
+            let by = Starter::Connect { is_generated: false };
+            match catch_refusal(view.start_decision(&key, &name, &by, now_ms))? {
+                Ok(StartDecision::Free(record)) => {
                     let presence = DronePresence { now_ms, has_closed: |_: i32| false };
                     let placer =
                         Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
@@ -114,8 +115,8 @@ fn why_free<R: ReadState>(
                         None => None,
                     }
                 }
-                StartDecision::Settled(Outcome::Refused(refusal)) => Some(refusal),
-                StartDecision::Settled(_) => None,
+                Ok(StartDecision::Held(_)) => None,
+                Err(refusal) => Some(refusal),
             }
         }
     };

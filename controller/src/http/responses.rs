@@ -10,7 +10,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
 use holdfast_api::templates::StartedFrom;
 use holdfast_state::backends::BackendRecord;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::Changed;
 use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -53,15 +53,11 @@ pub fn started_from(backend: &BackendRecord) -> StartedFrom {
 
 pub type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
-/// Proposes a command whose outcome is whether anything changed.
+/// Proposes a command whose result is whether anything changed.
 pub async fn update(app: &App, command: Command, write: Write) -> Updated {
     let answer = app.propose(command, write.idempotency).await?;
-    let result = match answer.outcome {
-        Outcome::Updated(updated) => DrainResult { updated, remaining: None },
-        Outcome::Drained { updated, remaining } => DrainResult { updated, remaining: Some(remaining) },
-        other => return Err(Failure::unexpected(&other)),
-    };
-    Ok(Replayable { body: Json(result), replayed: answer.replayed })
+    let Changed(updated) = answer.outcome.reply()?;
+    Ok(Replayable { body: Json(DrainResult { updated, remaining: None }), replayed: answer.replayed })
 }
 
 /// Runs a scan of the state on a blocking thread, subject to the limit on concurrent scans.

@@ -5,7 +5,7 @@ use crate::secrets::ids;
 use crate::websocket::End;
 use holdfast_api::names::check_text;
 use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Accepted, UnexpectedOutcome};
 use holdfast_state::log::Command;
 use holdfast_state::proxies::CertificateRequest;
 
@@ -21,16 +21,10 @@ pub async fn ask(
 ) -> Result<Option<CertManagerResponse>, End> {
     let ask = async |request| {
         let command = Command::Certificate { cluster, proxy, request };
-        match app
-            .proposals
-            .proposer
-            .propose_until_known(&command)
-            .await
-            .map_err(End::try_other_controller)?
-            .outcome
-        {
-            Outcome::Updated(accepted) => Ok::<_, End>(accepted),
-            other => {
+        let answer = app.proposals.proposer.propose_until_known(&command).await;
+        match answer.map_err(End::try_other_controller)?.outcome.reply() {
+            Ok(Accepted(accepted)) => Ok::<_, End>(accepted),
+            Err(UnexpectedOutcome(other)) => {
                 tracing::error!(?other, "a request for a certificate has an unexpected outcome");
                 Ok(false)
             }

@@ -23,7 +23,7 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::access::issuer_id;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Acquisition, Refusal, catch_refusal};
 use holdfast_state::hosts::HostRecord;
 use holdfast_state::starts::{StartDecision, StartReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord};
@@ -230,10 +230,8 @@ async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<
 async fn start(app: &App, token: &KeyToken, placed: PlacedStart) -> Option<String> {
     let answer = starts::propose(app, placed.command(token.starter())).await.ok()?;
     app.store.wait_applied(answer.index, SEARCH_TIMEOUT).await.ok()?;
-    match answer.outcome {
-        Outcome::Acquired(holder) | Outcome::Found(holder) | Outcome::HeldFor { holder, .. } => {
-            Some(holder.backend_id)
-        }
+    match answer.outcome.reply() {
+        Ok(Acquisition::Held { holder, .. }) => Some(holder.backend_id),
         _ => None,
     }
 }
@@ -250,7 +248,8 @@ fn decide<R: ReadState>(
 ) -> Result<Next, StateError> {
     let nowhere = |reason| Ok(Next::Respond(Found::Route(Err(reason))));
     let by = token.starter();
-    let (template, version) = match view.template_for(&token.key, &token.template, &by, now_ms)? {
+    let template = catch_refusal(view.template_for(&token.key, &token.template, &by, now_ms))?;
+    let (template, version) = match template {
         Ok(record) => (record.template, record.version),
         Err(refusal) => return nowhere(reason(&refusal)),
     };
@@ -270,43 +269,38 @@ fn decide<R: ReadState>(
     }
     let may_start = question.verb == Verb::Start;
     // Read the key's holder before the awaited backends, so that a failure between the reads is not missed.
-    let prospect = view.start_decision(&token.key, &token.template, &by, now_ms)?;
+    let prospect = catch_refusal(view.start_decision(&token.key, &token.template, &by, now_ms))?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
     if may_start && let Some(reason) = gives_up(&tried, version) {
         return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
-        StartDecision::Free(_)
-        | StartDecision::Settled(Outcome::Refused(Refusal::BacksOff { .. } | Refusal::Suspended))
-            if !may_start =>
-        {
+        Ok(StartDecision::Free(_)) | Err(Refusal::BacksOff { .. } | Refusal::Suspended) if !may_start => {
             return nowhere(NoRoute::Asleep);
         }
-        StartDecision::Free(current) if !proxy.serves(&current.template.cluster) => {
+        Ok(StartDecision::Free(current)) if !proxy.serves(&current.template.cluster) => {
             return nowhere(NoRoute::WrongHost);
         }
-        StartDecision::Free(current) if !can_hold(proxy, &current.template) => {
+        Ok(StartDecision::Free(current)) if !can_hold(proxy, &current.template) => {
             return Ok(Next::Respond(Found::CannotHold));
         }
-        StartDecision::Free(_) if starts::are_frozen(view, now_ms)? => {
+        Ok(StartDecision::Free(_)) if starts::are_frozen(view, now_ms)? => {
             return nowhere(NoRoute::Frozen);
         }
-        StartDecision::Free(current) => {
+        Ok(StartDecision::Free(current)) => {
             // Allow a retry on the same drone if the key can fall back to its previous version.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
             return Ok(Next::Start { current: Box::new(current), failed_on });
         }
-        StartDecision::Settled(Outcome::Found(holder) | Outcome::Leaving(holder)) => (holder, None),
-        StartDecision::Settled(Outcome::HeldFor { holder, ttl_ms, .. }) => (holder, Some(ttl_ms)),
-        StartDecision::Settled(Outcome::Refused(Refusal::BacksOff {
-            wait_ms: ..=BACK_OFF_AWAITED_MS_MAX,
-            ..
-        })) => return Ok(Next::Pause(NoRoute::BacksOff)),
-        StartDecision::Settled(Outcome::Refused(refusal)) => return nowhere(reason(&refusal)),
-        StartDecision::Settled(_) => return nowhere(NoRoute::Other),
+        Ok(StartDecision::Held(Acquisition::Held { holder, own_ttl_ms, .. })) => (holder, own_ttl_ms),
+        Ok(StartDecision::Held(Acquisition::Leaving(holder))) => (holder, None),
+        Err(Refusal::BacksOff { wait_ms: ..=BACK_OFF_AWAITED_MS_MAX, .. }) => {
+            return Ok(Next::Pause(NoRoute::BacksOff));
+        }
+        Err(refusal) => return nowhere(reason(&refusal)),
     };
     if !proxy.serves(&holder.cluster) && !holder.is_waited_for {
         return nowhere(NoRoute::WrongHost);

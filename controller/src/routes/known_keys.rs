@@ -21,7 +21,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::BackendReads;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::Changed;
 use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::{KeySettingsCommand, SettingsReads};
@@ -114,10 +114,8 @@ async fn list(
 async fn propose_step(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), Failure> {
     let KeyConfig { namespace, name, .. } = key.clone();
     let command = KeySettingsCommand::Delete { namespace, name, is_last };
-    match app.propose(Command::KeySettings(Box::new(command)), None).await?.outcome {
-        Outcome::Updated(_) => Ok(()),
-        other => Err(Failure::unexpected(&other)),
-    }
+    let Changed(_) = app.propose(Command::KeySettings(Box::new(command)), None).await?.outcome.reply()?;
+    Ok(())
 }
 
 async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {

@@ -6,7 +6,7 @@ use crate::proposals::batcher::Urgency;
 use crate::websocket::End;
 use holdfast_raft_store::ProposeError;
 use holdfast_state::drones::{ACKS_PER_ENTRY_MAX, FromDrone};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Outcome, Refusal};
 
 /// Capacity of the queue of acknowledgements. If one is dropped, its action is resent.
 const QUEUED_MAX: usize = 8192;
@@ -47,10 +47,7 @@ impl Acknowledgements {
 
     pub fn finish(&mut self, Proposed(answer): Proposed, drone: &Drone) -> Result<(), End> {
         self.is_in_flight = false;
-        match answer {
-            Ok(_) => Ok(()),
-            other => drone.not_recorded("an acknowledgement", other),
-        }
+        drone.recorded::<Result<(), Refusal>>("an acknowledgement", answer).map(drop)
     }
 }
 

@@ -15,7 +15,7 @@ use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::Command;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -172,10 +172,10 @@ impl Claimant {
         let (drone_id, backend_id, token) = (self.drone_id, self.backend.clone(), self.token);
         let answer =
             self.propose(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms }).await?;
-        match answer.outcome {
-            Outcome::Refused(Refusal::NotHolder) => return Err(AlarmFailure::NotHolder),
-            Outcome::Refused(refusal) => return Err(AlarmFailure::Refused(refusal.to_string())),
-            _ => {}
+        match answer.outcome.reply().map_err(failed)? {
+            Ok(Changed(_)) => {}
+            Err(Refusal::NotHolder) => return Err(AlarmFailure::NotHolder),
+            Err(refusal) => return Err(AlarmFailure::Refused(refusal.to_string())),
         }
         // Wait for the entry to be applied, so that the backend's next wait cannot see the old alarm.
         self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)?;

@@ -12,7 +12,7 @@ use holdfast_api::drone::{BackendsPage, MessageToDrone, RoutedPorts};
 use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::{FromDrone, Listing};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::UnexpectedOutcome;
 use holdfast_tables::StateError;
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -166,13 +166,10 @@ async fn compare(
     }
     let differences = listing.finish();
     for entry in differences.entries {
-        match app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), Urgency::Now).await {
-            Ok(Outcome::Done) => {}
-            Ok(outcome) => {
-                tracing::error!(?outcome, "a list of backends has an unexpected outcome");
-                return Err(End::try_other_controller("unexpected outcome"));
-            }
-            Err(error) => return Err(End::try_other_controller(error)),
+        let answer = app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), Urgency::Now).await;
+        if let Err(UnexpectedOutcome(outcome)) = answer.map_err(End::try_other_controller)?.reply::<()>() {
+            tracing::error!(?outcome, "a list of backends has an unexpected outcome");
+            return Err(End::try_other_controller("unexpected outcome"));
         }
     }
     Ok(ListProgress::All(differences.not_held))

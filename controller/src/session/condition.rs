@@ -92,9 +92,6 @@ impl Condition {
 
     pub fn finish(&mut self, proposed: Proposed, drone: &Drone) -> Result<(), End> {
         self.is_in_flight = false;
-        match proposed {
-            Ok(Outcome::Done) => Ok(()),
-            other => drone.not_recorded("a drone's condition", other),
-        }
+        drone.recorded::<()>("a drone's condition", proposed).map(drop)
     }
 }

@@ -9,7 +9,7 @@ use holdfast_api::drone::MessageToDrone;
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{FromOutcome, Outcome, UnexpectedOutcome};
 use std::time::Instant;
 
 pub struct Drone {
@@ -71,18 +71,23 @@ impl Drone {
         }
     }
 
-    /// Logs that `what` was not recorded; the drone will resend it. Fails the session if this controller has
-    /// stopped, or if the outcome is impossible for the command.
-    pub fn not_recorded(&self, what: &str, answer: Result<Outcome, ProposeError>) -> Result<(), End> {
-        match answer {
-            Ok(outcome) => {
+    /// Decodes the result of proposing `what`. Returns `None` if it was not recorded; the drone will resend
+    /// it. Fails the session if this controller has stopped, or if the outcome is impossible for the command.
+    pub fn recorded<T: FromOutcome>(
+        &self,
+        what: &str,
+        answer: Result<Outcome, ProposeError>,
+    ) -> Result<Option<T>, End> {
+        match answer.map(Outcome::reply) {
+            Ok(Ok(result)) => Ok(Some(result)),
+            Ok(Err(UnexpectedOutcome(outcome))) => {
                 tracing::error!(?outcome, "{what} has an unexpected outcome");
                 Err(End::try_other_controller("unexpected outcome"))
             }
             Err(ProposeError::Stopped(_)) => Err(End::try_other_controller("this controller has stopped")),
             Err(error) => {
                 tracing::warn!(%error, "{what} was not recorded");
-                Ok(())
+                Ok(None)
             }
         }
     }

@@ -12,7 +12,7 @@ use holdfast_api::limits::ACTIVITIES_MAX;
 use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Idle, Outcome};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -118,14 +118,11 @@ impl Notices {
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<(), End> {
         self.is_in_flight = false;
         let mut acknowledgement = proposed.acknowledgement;
-        match proposed.answer {
-            Ok(Outcome::Done) => {}
-            Ok(Outcome::Idle(idle)) => {
-                if let MessageToDrone::AckActivity { again, .. } = &mut *acknowledgement {
-                    *again = idle.into_iter().map(|(backend, in_ms)| AskAgain { backend, in_ms }).collect();
-                }
-            }
-            other => return drone.not_recorded("a notice", other),
+        if let MessageToDrone::AckActivity { again, .. } = &mut *acknowledgement {
+            let Some(Idle(idle)) = drone.recorded("a notice", proposed.answer)? else { return Ok(()) };
+            *again = idle.into_iter().map(|(backend, in_ms)| AskAgain { backend, in_ms }).collect();
+        } else if drone.recorded::<()>("a notice", proposed.answer)?.is_none() {
+            return Ok(());
         }
         drone.send(&acknowledgement)
     }

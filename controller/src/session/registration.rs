@@ -22,7 +22,7 @@ use holdfast_api::offer::check_labels;
 use holdfast_api::reach::ProgramKind;
 use holdfast_state::backends::{DroneReads, DroneRecord};
 use holdfast_state::drones::RegisterDrone;
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Outcome, Refusal, Registered, UnexpectedOutcome};
 use holdfast_state::log::Command;
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use std::net::IpAddr;
@@ -277,12 +277,12 @@ async fn propose(
             answer = propose(register).await.map_err(End::try_other_controller)?;
         }
     }
-    match answer.outcome {
-        Outcome::Registered { drone_id } => Ok((drone_id, answer.index)),
-        Outcome::Refused(refusal @ Refusal::NameTaken) => Err(End::name_taken(refusal)),
-        Outcome::Refused(refusal @ Refusal::DeclaredLost) => Err(End::declared_lost(refusal)),
-        Outcome::Refused(refusal) => Err(End::try_other_controller(refusal)),
-        other => {
+    match answer.outcome.reply() {
+        Ok(Ok(Registered { drone_id })) => Ok((drone_id, answer.index)),
+        Ok(Err(refusal @ Refusal::NameTaken)) => Err(End::name_taken(refusal)),
+        Ok(Err(refusal @ Refusal::DeclaredLost)) => Err(End::declared_lost(refusal)),
+        Ok(Err(refusal)) => Err(End::try_other_controller(refusal)),
+        Err(UnexpectedOutcome(other)) => {
             tracing::error!(?other, "unexpected outcome of a registration");
             Err(End::try_other_controller("the registration failed"))
         }

@@ -19,7 +19,7 @@ use holdfast_api::drone::{
 use holdfast_keys::{RenewKey, RenewOutcome};
 use holdfast_raft_store::ProposeError;
 use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Outcome, UnexpectedOutcome};
 use holdfast_state::log::RenewalPlan;
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::{HashMap, VecDeque};
@@ -146,9 +146,8 @@ impl Renewals {
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
         self.in_flight -= 1;
         self.forget(&proposed.requests);
-        let outcomes = match proposed.answer {
-            Ok(Outcome::Renewed(outcomes)) => outcomes,
-            other => return drone.not_recorded("a renewal", other).map(|()| Vec::new()),
+        let Some(outcomes) = drone.recorded::<Vec<RenewOutcome>>("a renewal", proposed.answer)? else {
+            return Ok(Vec::new());
         };
         drone.app.metrics.renewed(&outcomes);
         drone.outbox.release_large();
@@ -186,7 +185,7 @@ async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseCo
             let proposed =
                 commands.map(|command| app.proposals.batcher.propose(move || command.clone(), Urgency::Now));
             let outcomes = join_all(proposed).await.into_iter().collect::<Result<_, _>>()?;
-            if let Err(unexpected) = plan.record(&keys, outcomes) {
+            if let Err(UnexpectedOutcome(unexpected)) = plan.record(&keys, outcomes) {
                 return Ok(Outcome::Batch(vec![*unexpected]));
             }
         }

@@ -70,9 +70,8 @@ impl Reports {
     /// Acknowledges the reports. Returns the drone's backends that hold no key.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
         self.forget(&proposed.batch);
-        let outcomes = match proposed.answer {
-            Ok(Outcome::Reported(outcomes)) => outcomes,
-            other => return drone.not_recorded("a report", other).map(|()| Vec::new()),
+        let Some(outcomes) = drone.recorded::<Vec<ReportOutcome>>("a report", proposed.answer)? else {
+            return Ok(Vec::new());
         };
         for (event, outcome) in with_outcomes(&proposed.batch, &outcomes) {
             if *outcome == ReportOutcome::Recorded {

@@ -21,7 +21,7 @@ use crate::membership::hand_over::hand_over;
 use crate::replica::Replica;
 use crate::transport::wire::ProposeRefusal;
 use holdfast_state::cluster::checksums::{Verdict, show_value, show_values};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use openraft::ChangeMembers;
 use std::collections::BTreeSet;
@@ -147,10 +147,10 @@ fn nothing_to_decide(replica: &Replica, state: &State) -> String {
 pub async fn decide(replica: &Replica, command: Command) -> Result<bool, MemberError> {
     let bytes = replica.encode(&Proposal { command, idempotency: None });
     match replica.write_entry(bytes, None, COMMIT_DEADLINE).await {
-        Ok(reply) => match reply.outcome {
-            Outcome::Updated(changed) => Ok(changed),
-            Outcome::Refused(refusal) => Err(MemberError::Unsafe(refusal.to_string())),
-            other => Err(MemberError::OutcomeUnknown(format!("unexpected outcome {other:?}"))),
+        Ok(answer) => match answer.outcome.reply::<Result<Changed, Refusal>>() {
+            Ok(Ok(Changed(changed))) => Ok(changed),
+            Ok(Err(refusal)) => Err(MemberError::Unsafe(refusal.to_string())),
+            Err(unexpected) => Err(MemberError::OutcomeUnknown(unexpected.to_string())),
         },
         Err(ProposeRefusal::NotLeader) => Err(MemberError::NotLeader),
         Err(ProposeRefusal::Overloaded) => Err(MemberError::Busy("too many proposals are in flight".into())),

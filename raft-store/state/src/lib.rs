@@ -14,9 +14,9 @@
 //! # Features
 //!
 //! Each feature has one folder, with its commands, records, reads, rules and limits. A rule is a function
-//! that applies a command, and takes the entry's context as `cx`. Reads are extension traits of
-//! [`View`](holdfast_tables::View), so every call between features needs an import. A folder may import only
-//! the folders below it in this table, which `make tidy` checks.
+//! that applies a command: it takes the entry's context as `cx`, and returns a result type from [`entry`].
+//! Reads are extension traits of [`View`](holdfast_tables::View), so every call between features needs an
+//! import. A folder may import only the folders below it in this table, which `make tidy` checks.
 //!
 //! | folder | holds |
 //! | --- | --- |

@@ -9,6 +9,7 @@ use holdfast_api::key_url::Question;
 use holdfast_api::names::is_same_cluster;
 use holdfast_api::{BackendState, BackendStatus, KeyConfig};
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads};
+use holdfast_state::entry::catch_refusal;
 use holdfast_state::hosts::HostReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::proxies::ConnectedProxy;
@@ -151,8 +152,8 @@ fn key_and_template<R: ReadState>(
     }
     let token = view.cluster()?.and_then(|cluster| KeyToken::read(&cluster.token_secret, question.token));
     let Some(token) = token else { return Ok(None) };
-    let is_valid = view.template_for(&token.key, &token.template, &token.starter(), now_ms)?.is_ok();
-    Ok(is_valid.then_some((token.key, token.template)))
+    let template = catch_refusal(view.template_for(&token.key, &token.template, &token.starter(), now_ms))?;
+    Ok(template.is_ok().then_some((token.key, token.template)))
 }
 
 fn keeps_recurring(failure: &DeliveryFailure) -> bool {

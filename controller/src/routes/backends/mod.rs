@@ -27,7 +27,7 @@ use holdfast_api::schemas::{Namespace, TemplateName, matching, of_type, text};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_state::backends::{BackendReads, BackendRecord, BackendRows, DroneReads, DroneRecord};
-use holdfast_state::entry::Outcome;
+use holdfast_state::entry::Changed;
 use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View};
 use std::time::Duration;
@@ -323,9 +323,7 @@ async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<
             issuer: None,
             closes: true,
         };
-        if let Outcome::Refused(refusal) = app.propose(command, None).await?.outcome {
-            return Err(refusal.into());
-        }
+        let Changed(_) = app.propose(command, None).await?.outcome.reply()?;
     }
     Ok(revoked.with_body(Json("revoked")))
 }

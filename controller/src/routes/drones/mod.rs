@@ -21,7 +21,7 @@ use holdfast_api::http::{
 use holdfast_api::names::{check_cluster, check_drone_name};
 use holdfast_api::schemas::ClusterName;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Drained, Refusal};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_state::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
@@ -267,16 +267,16 @@ pub async fn drain(
     let draining = !request.undo;
     let deadline_in_ms = request.deadline_ms;
     let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
-    let mut drained = update(&app, command, write).await?;
+    let answer = app.propose(command, write.idempotency).await?;
+    let Drained { updated, remaining } = answer.outcome.reply()?;
     // Count unsaved keys after the backends, so that a backend that ends in between counts as unsaved.
     let point = app.read_back().await?;
     let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
         Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
         None => Ok(None),
     });
-    let unsaved = unsaved.await?.unwrap_or(0);
-    drained.body.remaining = drained.body.remaining.map(|backends| backends + unsaved);
-    Ok(drained)
+    let remaining = Some(remaining + unsaved.await?.unwrap_or(0));
+    Ok(Replayable { body: Json(DrainResult { updated, remaining }), replayed: answer.replayed })
 }
 
 /// Declares a drone's machine dead on the operator's word, or undoes that.
@@ -329,9 +329,7 @@ async fn declare_lost(
     };
     loop {
         let answer = app.propose(command.clone(), idempotency.take()).await?;
-        let Outcome::Drained { updated, remaining } = answer.outcome else {
-            return Err(Failure::unexpected(&answer.outcome));
-        };
+        let Drained { updated, remaining } = answer.outcome.reply()?;
         any_updated |= updated;
         any_replayed |= answer.replayed;
         if remaining == 0 || (answer.replayed && !is_lost(app, &cluster, &drone, &incarnation).await?) {

@@ -19,7 +19,7 @@ use holdfast_api::names::{check_name, check_text};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::backends::BackendReads;
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads};
 
@@ -104,11 +104,11 @@ async fn wake(
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
     let answer = app.propose(command, write.idempotency).await?;
     // For a retried request, report the stored alarm. The retry has computed a later time from `in_seconds`.
-    let unchanged = match answer.outcome {
-        Outcome::Updated(_) if answer.replayed || is_same => earlier,
-        Outcome::Updated(_) => None,
-        Outcome::Refused(Refusal::Kept) => return Err(belongs_to_another()),
-        other => return Err(Failure::unexpected(&other)),
+    let unchanged = match answer.outcome.reply()? {
+        Ok(Changed(_)) if answer.replayed || is_same => earlier,
+        Ok(Changed(_)) => None,
+        Err(Refusal::Kept) => return Err(belongs_to_another()),
+        Err(refusal) => return Err(refusal.into()),
     };
     let info =
         describe(unchanged.unwrap_or_else(|| AlarmRecord { template, at_ms, ..AlarmRecord::default() }));

@@ -15,7 +15,7 @@ use holdfast_api::http::DrainResult;
 use holdfast_api::lock::StopKey;
 use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
 use holdfast_keys::{KeyReads, LockToken};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Changed, Refusal, WasHeld};
 use holdfast_state::log::Command;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -73,21 +73,20 @@ async fn stop(
 async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
     let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
-    let command = match key.backend_id() {
-        Some(_) if caller.is_for_locks() => return Err(Caller::no_backends()),
-        Some(id) => {
-            caller.check_backend(app, id).await?;
-            let kind = TerminationKind::Soft;
-            Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External }
-        }
-        None => {
-            caller.check_template(None)?;
-            Command::StopLock(held.clone())
-        }
+    let Some(id) = key.backend_id() else {
+        caller.check_template(None)?;
+        let WasHeld(_) = app.propose(Command::StopLock(held.clone()), None).await?.outcome.reply()?;
+        return Ok(true);
     };
-    match app.propose(command, None).await?.outcome {
-        Outcome::Updated(_) | Outcome::Refused(Refusal::NoSuchBackend(_)) => Ok(true),
-        other => Err(Failure::unexpected(&other)),
+    if caller.is_for_locks() {
+        return Err(Caller::no_backends());
+    }
+    caller.check_backend(app, id).await?;
+    let kind = TerminationKind::Soft;
+    let command = Command::Terminate { backend_id: id.to_owned(), kind, reason: TerminationReason::External };
+    match app.propose(command, None).await?.outcome.reply()? {
+        Ok(Changed(_)) | Err(Refusal::NoSuchBackend(_)) => Ok(true),
+        Err(refusal) => Err(refusal.into()),
     }
 }
 

@@ -29,9 +29,9 @@ use holdfast_api::lock::{
 };
 use holdfast_api::schemas::{matching, words};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_keys::{Lock, LockToken, RenewOutcome, Withdrawal};
+use holdfast_keys::{Grant, Lock, LockToken, RenewOutcome, Withdrawal};
 use holdfast_state::alarms::AlarmReads;
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Refusal, WasHeld};
 use holdfast_state::files::FileReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
@@ -230,33 +230,33 @@ async fn take_lock(
         } else {
             return Err(Failure::would_wait());
         };
-        let outcome = match answer.outcome {
+        let result = match answer.outcome.reply()? {
             // Renew a grant that was replayed for a retry, since it may be about to expire or be withdrawn.
-            Outcome::Locked { token, .. } if answer.replayed => {
+            Ok(Grant { token, .. }) if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };
-                match app.propose(Command::RenewLock(held), None).await?.outcome {
-                    Outcome::Refused(Refusal::NotHolder) => continue,
+                match app.propose(Command::RenewLock(held), None).await?.outcome.reply()? {
+                    Err(Refusal::NotHolder) => continue,
                     renewed => renewed,
                 }
             }
-            outcome => outcome,
+            result => result,
         };
-        match outcome {
-            Outcome::Locked { token, lease } => {
+        match result {
+            Ok(Grant { token, lease }) => {
                 if !answer.replayed {
                     app.metrics.acquired(HolderKind::Program);
                 }
                 let body = granted(token, &lease, asked - wait.received);
                 return Ok(Replayable { body, replayed: answer.replayed });
             }
-            Outcome::Refused(Refusal::Held { .. }) if asked < wait.deadline => {}
-            Outcome::Refused(Refusal::NotHolder) => {
+            Err(Refusal::Held { .. }) if asked < wait.deadline => {}
+            Err(Refusal::NotHolder) => {
                 let message = "this request was withdrawn, or the key that it acquired earlier has been released or has \
                                expired; acquire it again with a new Idempotency-Key";
                 return Err(Failure::new(ApiErrorKind::NotHolder, message));
             }
-            other => return Err(Failure::unexpected(&other)),
+            Err(refusal) => return Err(refusal.into()),
         }
     }
 }
@@ -283,30 +283,27 @@ fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Resul
 
 /// Renews a lock. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
 async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
-    let outcome = app.propose(Command::RenewLock(held(&caller, write.json()?)?), None).await?.outcome;
-    app.metrics.renewed(renewal_of(&outcome).as_slice());
-    match outcome {
-        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
-        other => Err(Failure::unexpected(&other)),
-    }
+    let command = Command::RenewLock(held(&caller, write.json()?)?);
+    let result: Result<Grant, Refusal> = app.propose(command, None).await?.outcome.reply()?;
+    app.metrics.renewed(renewal_of(result.clone()).ok().as_slice());
+    let Grant { token, lease } = result?;
+    Ok(Json(granted(token, &lease, Duration::ZERO)))
 }
 
-/// Converts the outcome of a single lock's renewal to the form that a batched renewal returns.
-fn renewal_of(outcome: &Outcome) -> Option<RenewOutcome> {
-    match outcome {
-        Outcome::Locked { lease, .. } => Some(RenewOutcome::RenewedFor(lease.expiry_ms)),
-        Outcome::Refused(Refusal::RenewalPrevented) => Some(RenewOutcome::Prevented),
-        Outcome::Refused(Refusal::Stopped) => Some(RenewOutcome::Stopped),
-        Outcome::Refused(Refusal::NotHolder) => Some(RenewOutcome::NotHolder),
-        _ => None,
+/// Converts the result of a single lock's renewal to the form that a batched renewal returns.
+fn renewal_of(result: Result<Grant, Refusal>) -> Result<RenewOutcome, Refusal> {
+    match result {
+        Ok(Grant { lease, .. }) => Ok(RenewOutcome::RenewedFor(lease.expiry_ms)),
+        Err(Refusal::RenewalPrevented) => Ok(RenewOutcome::Prevented),
+        Err(Refusal::Stopped) => Ok(RenewOutcome::Stopped),
+        Err(Refusal::NotHolder) => Ok(RenewOutcome::NotHolder),
+        Err(other) => Err(other),
     }
 }
 
 async fn free(app: &App, command: Command) -> Result<ReleaseResult, Failure> {
-    match app.propose(command, None).await?.outcome {
-        Outcome::Updated(updated) => Ok(ReleaseResult { updated }),
-        other => Err(Failure::unexpected(&other)),
-    }
+    let WasHeld(updated) = app.propose(command, None).await?.outcome.reply()?;
+    Ok(ReleaseResult { updated })
 }
 
 async fn release(

@@ -15,8 +15,7 @@ use futures::future::try_join_all;
 use holdfast_api::LeaseConfig;
 use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
-use holdfast_keys::{LockClient, LockToken, RenewKey, RenewOutcome};
-use holdfast_state::entry::Outcome;
+use holdfast_keys::{Grant, LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::log::{Command, RenewalPlan};
 use std::collections::BTreeMap;
 
@@ -96,19 +95,15 @@ async fn renew_together(
         if let Some(outcomes) = plan.outcomes() {
             return Ok(outcomes.to_vec());
         }
-        match app.propose(plan.command(keys), None).await?.outcome {
-            Outcome::Batch(outcomes) => {
-                plan.record(keys, outcomes).map_err(|other| Failure::unexpected(&other))?
-            }
-            other => return Err(Failure::unexpected(&other)),
-        }
+        let outcomes = app.propose(plan.command(keys), None).await?.outcome.reply()?;
+        plan.record(keys, outcomes)?;
     }
 }
 
 async fn renew_alone(app: &App, lock: LockToken, formed: LeaseConfig) -> Result<RenewOutcome, Failure> {
-    match app.propose(Command::RenewLock(lock), None).await?.outcome {
-        Outcome::Locked { lease, .. } if lease == formed => Ok(RenewOutcome::Renewed),
-        other => renewal_of(&other).ok_or_else(|| Failure::unexpected(&other)),
+    match app.propose(Command::RenewLock(lock), None).await?.outcome.reply()? {
+        Ok(Grant { lease, .. }) if lease == formed => Ok(RenewOutcome::Renewed),
+        other => Ok(renewal_of(other)?),
     }
 }
 

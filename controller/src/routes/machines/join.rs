@@ -19,7 +19,7 @@ use holdfast_api::machines::{
 use holdfast_joining::{machine_token, program_token};
 use holdfast_state::certificates::CertificateReads;
 use holdfast_state::entry::Refusal;
-use holdfast_state::machines::{Admission, Join, MachineCommand, MachineReads};
+use holdfast_state::machines::{Join, MachineCommand, MachineReads};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
@@ -100,10 +100,7 @@ fn command(join_token: String, request: &JoinRequest, settings: &SharedSettings)
 /// Checks that a join would be admitted, without proposing it.
 async fn admit(app: &App, join: Join) -> Result<(), Failure> {
     let point = app.read(Consistency::Linearizable).await?;
-    match scan(move || Ok(point.view.admission(&join, point.now_ms)?)).await? {
-        Admission::New(..) | Admission::Repeated => Ok(()),
-        Admission::Refused(refusal) => Err(refusal.into()),
-    }
+    scan(move || Ok(point.view.admission(&join, point.now_ms)?)).await.map(drop)
 }
 
 async fn check(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<JoinChecked>, Failure> {

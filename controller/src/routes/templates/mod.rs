@@ -28,7 +28,7 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateConfig, TemplateInfo, TemplatePage};
 use holdfast_state::backends::{DroneReads, DroneRecord};
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Refusal, Stored};
 use holdfast_state::files::CodeReads;
 use holdfast_state::log::Command;
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord, VersionReads};
@@ -340,9 +340,7 @@ async fn put(
     let Draft { template, spawn_config, .. } = draft;
     let command = Command::PutTemplate { name: name.clone(), template: Box::new(template) };
     let answer = app.propose(command, write.idempotency).await?;
-    let Outcome::Stored { version, kept_keys } = answer.outcome else {
-        return Err(Failure::unexpected(&answer.outcome));
-    };
+    let Stored { version, kept_keys } = answer.outcome.reply()?;
     let template =
         TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config, old_defaults: Vec::new() };
     Ok(Replayable { body: Json(StoredTemplate { template, warnings }), replayed: answer.replayed })

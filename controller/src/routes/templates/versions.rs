@@ -21,7 +21,7 @@ use holdfast_api::template_versions::{
 };
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::templates::TemplateInfo;
-use holdfast_state::entry::{Outcome, Refusal};
+use holdfast_state::entry::{Refusal, Stored};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{
     KeyVersionReads, TemplateReads, TemplateVersion, VersionReads, VersionState,
@@ -168,9 +168,7 @@ async fn start_trial(
     let template = Box::new(draft.template);
     let command = Command::TryTemplate { name, template, key: key.clone(), watch_ms };
     let answer = app.propose(command, write.idempotency).await?;
-    let Outcome::Stored { version, .. } = answer.outcome else {
-        return Err(Failure::unexpected(&answer.outcome));
-    };
+    let Stored { version, .. } = answer.outcome.reply()?;
     Ok(Replayable {
         body: Json(TrialInfo { version, key, backend: None, watch_ms }),
         replayed: answer.replayed,
@@ -241,12 +239,12 @@ async fn roll_back(
         Command::RollBack { name: name.clone(), from, to: to.unwrap_or(0), cause }
     };
     let answer = app.propose(command, write.idempotency).await?;
-    let (version, kept_keys) = match &answer.outcome {
-        Outcome::Stored { version, kept_keys } => (*version, Some(*kept_keys)),
-        Outcome::Refused(Refusal::NoSuchVersion(_)) if to.is_none() => {
+    let (version, kept_keys) = match answer.outcome.reply()? {
+        Ok(Stored { version, kept_keys }) => (version, Some(kept_keys)),
+        Err(Refusal::NoSuchVersion(_)) if to.is_none() => {
             return Err(Failure::not_found("the template has no released version with other content"));
         }
-        other => return Err(Failure::unexpected(other)),
+        Err(refusal) => return Err(refusal.into()),
     };
     // Read back the version that the rollback stored. On a retry, `to` may name a different one.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;

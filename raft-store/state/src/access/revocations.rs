@@ -5,7 +5,7 @@ use super::limits::{
 };
 use super::records::KeyRevocation;
 use super::revocation_reads::RevocationReads;
-use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, take_due};
+use crate::entry::{Changed, CommandResult, Context, SWEEP_RECORDS_MAX, full, take_due};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::KeyReads;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_OUTPUT;
@@ -18,20 +18,19 @@ pub(crate) fn revoke_key_tokens(
     user: Option<&str>,
     issuer: Option<&str>,
     closes: bool,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     let row = row_keys::key_revocation(namespace, name, user, issuer);
     let earlier = if let Some(earlier) = cx.view().key_revocation(&row)? {
         cx.txn.delete(Table::KeyRevocationEnds, row_keys::timed(earlier.forget_at_ms, &row));
         earlier
-    } else if let Some(refusal) = take_revocation_quota(cx, issuer)? {
-        return Ok(Outcome::Refused(refusal));
     } else {
+        take_revocation_quota(cx, issuer)?;
         KeyRevocation { issuer: issuer.map(str::to_owned), ..KeyRevocation::default() }
     };
     let index = cx.at.index;
     let closes_below = if closes { index } else { earlier.closes_below };
     put_key_revocation(cx, row, KeyRevocation { index, closes_below, ..earlier });
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 /// Marks the revocation that this entry wrote as a key deletion, which hides the key's earlier output.
@@ -47,29 +46,28 @@ pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -
     Ok(())
 }
 
-/// Counts a new revocation against its quota, or returns a refusal if the quota is used up.
-fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<Option<Refusal>, StateError> {
-    let full = |whose: &str, max: u64| {
-        Ok(Some(Refusal::Full(format!("the number of revocations{whose} in 31 days ({max})"))))
-    };
+/// Counts a new revocation against its quota, or refuses it if the quota is used up.
+fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> CommandResult<()> {
+    let used_up =
+        |whose: &str, max: u64| Err(full(format!("the number of revocations{whose} in 31 days ({max})")));
     let mut counts = cx.view().template_counts()?;
     if let Some(issuer) = issuer {
         let own = cx.view().issuer_revocations(issuer)?;
         if own >= REVOCATIONS_PER_ISSUER_MAX {
-            return full(" by this access token", REVOCATIONS_PER_ISSUER_MAX);
+            return used_up(" by this access token", REVOCATIONS_PER_ISSUER_MAX);
         }
         if counts.issuer_revocations >= ISSUER_REVOCATIONS_MAX {
-            return full(" by all connect tokens", ISSUER_REVOCATIONS_MAX);
+            return used_up(" by all connect tokens", ISSUER_REVOCATIONS_MAX);
         }
         counts.issuer_revocations += 1;
         put_issuer_revocations(cx, issuer, own + 1);
     } else if counts.key_revocations >= KEY_REVOCATIONS_MAX {
-        return full("", KEY_REVOCATIONS_MAX);
+        return used_up("", KEY_REVOCATIONS_MAX);
     } else {
         counts.key_revocations += 1;
     }
     put_counts(cx, &counts);
-    Ok(None)
+    Ok(())
 }
 
 fn return_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<(), StateError> {

@@ -3,7 +3,9 @@
 use super::limits::ACCESS_TOKENS_MAX;
 use super::reads::AccessReads;
 use super::records::AccessTokenRecord;
-use crate::entry::{Context, Outcome, Refusal, SWEEP_RECORDS_MAX, Wakeup, take_due, wake};
+use crate::entry::{
+    Changed, CommandResult, Context, Refusal, SWEEP_RECORDS_MAX, Wakeup, full, take_due, wake,
+};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TOKEN_NAMES;
 use holdfast_tables::{StateError, Table, count_down, row_keys};
 use holdfast_types::{AccessGrant, AccessRole};
@@ -15,16 +17,16 @@ pub(crate) fn create_access_token(
     grant: &AccessGrant,
     expires_in_ms: Option<u64>,
     templates: Option<Vec<String>>,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<()> {
     if cx.view().access_token_named(name)?.is_some() || cx.view().access_token(digest)?.is_some() {
-        return Ok(Outcome::Refused(Refusal::AccessTokenExists(name.to_owned())));
+        return Err(Refusal::AccessTokenExists(name.to_owned()).into());
     }
     let count = match cx.view().indexed_access_tokens()? {
         Some(count) => usize::try_from(count).unwrap_or(usize::MAX),
         None => cx.view().access_tokens()?.len(),
     };
     if count >= ACCESS_TOKENS_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of access tokens".to_owned())));
+        return Err(full("the number of access tokens"));
     }
     let record = AccessTokenRecord {
         name: name.to_owned(),
@@ -34,7 +36,7 @@ pub(crate) fn create_access_token(
         templates,
     };
     put_access_token(cx, digest, &record)?;
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Stores a token whose name and digest are unused. If the index by name is missing, as after a raise of the
@@ -81,36 +83,35 @@ fn put_access_token_count(cx: &mut Context, count: u64) {
     cx.txn.put(Table::Meta, row_keys::ACCESS_TOKEN_COUNT.to_vec(), count.to_be_bytes().to_vec());
 }
 
-pub(crate) fn revoke_access_token(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
-    let Some((digest, token)) = cx.view().access_token_named(name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
-    };
+pub(crate) fn revoke_access_token(cx: &mut Context, name: &str) -> CommandResult<Changed> {
+    let found = cx.view().access_token_named(name)?;
+    let (digest, token) = found.ok_or_else(|| Refusal::NoSuchAccessToken(name.to_owned()))?;
     // Only an administrator's token needs the check that another administrator remains.
-    if !is_admin(&token) {
+    if is_admin(&token) {
+        revoke_access_tokens(cx, |token| token.name == name)?;
+    } else {
         delete_access_token(cx, &digest, &token)?;
-    } else if let Err(refusal) = revoke_access_tokens(cx, |token| token.name == name)? {
-        return Ok(Outcome::Refused(refusal));
     }
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 /// Revokes all matching tokens, or none if that would leave no permanent administrator.
 pub(crate) fn revoke_access_tokens(
     cx: &mut Context,
     matches: impl Fn(&AccessTokenRecord) -> bool,
-) -> Result<Result<(), Refusal>, StateError> {
+) -> CommandResult<()> {
     let known = cx.view().access_tokens()?.into_iter();
     let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
     // An admin token must remain. One that expires does not count, as it would leave no administrator later.
     if revoked.iter().any(|(_, token)| is_admin(token))
         && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
     {
-        return Ok(Err(Refusal::LastAdmin));
+        return Err(Refusal::LastAdmin.into());
     }
     for (digest, token) in &revoked {
         delete_access_token(cx, digest, token)?;
     }
-    Ok(Ok(()))
+    Ok(())
 }
 
 pub(crate) fn sweep_access_tokens(cx: &mut Context) -> Result<(), StateError> {

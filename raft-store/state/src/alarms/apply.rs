@@ -6,17 +6,17 @@ use super::records::AlarmRecord;
 use super::rules::{change_alarm, ring_alarms, wake_key};
 use super::unsaved::{cancel_unsaved_alarm, settle_unsaved_alarm};
 use super::writes::replace_alarm;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_tables::StateError;
 use holdfast_types::KeyConfig;
 
-pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> CommandResult<Changed> {
     match command {
         AlarmCommand::Wake { key, template, at_ms } => {
             let rules = cx.view().key_rules(&key.namespace, &key.name)?;
             if rules.operators_keep().is_some_and(|keep| keep.template != *template || keep.tag != key.tag) {
-                return Ok(Outcome::Refused(Refusal::Kept));
+                return Err(Refusal::Kept.into());
             }
             wake_key(cx, key, template, *at_ms)
         }
@@ -24,24 +24,23 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
             let may_use = |template: &String| templates.as_ref().is_none_or(|it| it.contains(template));
             let was_unsaved = cancel_unsaved_alarm(cx, namespace, name, may_use)?;
             if cx.view().alarm(namespace, name)?.is_none_or(|alarm| !may_use(&alarm.template)) {
-                return Ok(Outcome::Updated(was_unsaved));
+                return Ok(Changed(was_unsaved));
             }
-            replace_alarm(cx, namespace, name, None)
+            Ok(replace_alarm(cx, namespace, name, None)?)
         }
         AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms } => {
             let holder = cx.view().holding_backend(*drone_id, backend_id, *token, cx.now_ms)?;
-            let Some(backend) = holder else { return Ok(Outcome::Refused(Refusal::NotHolder)) };
-            change_alarm(cx, backend_id, &backend, *sequence, *at_ms)
+            change_alarm(cx, backend_id, &holder.ok_or(Refusal::NotHolder)?, *sequence, *at_ms)
         }
-        AlarmCommand::Ring { wall_ms } => ring_alarms(cx, *wall_ms),
+        AlarmCommand::Ring { wall_ms } => Ok(ring_alarms(cx, *wall_ms)?),
         AlarmCommand::MarkRead { namespace, name, index } => {
             let alarm = cx.view().alarm(namespace, name)?.filter(|it| it.unread_since == Some(*index));
-            let Some(alarm) = alarm else { return Ok(Outcome::Updated(false)) };
+            let Some(alarm) = alarm else { return Ok(Changed(false)) };
             let read = AlarmRecord { unread_since: None, is_passed_over: false, ..alarm };
-            replace_alarm(cx, namespace, name, Some(read))
+            Ok(replace_alarm(cx, namespace, name, Some(read))?)
         }
         AlarmCommand::Settle { namespace, name, saved_index } => {
-            settle_unsaved_alarm(cx, namespace, name, *saved_index).map(Outcome::Updated)
+            Ok(Changed(settle_unsaved_alarm(cx, namespace, name, *saved_index)?))
         }
     }
 }
@@ -51,11 +50,11 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> Result<Ou
 pub(crate) fn unkeep_key(
     cx: &mut Context,
     KeyConfig { namespace, name, .. }: &KeyConfig,
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     let was_unsaved = cancel_unsaved_alarm(cx, namespace, name, |_| true)?;
     if cx.view().stored_alarm(namespace, name)?.is_none_or(|alarm| alarm.rung_index.is_none()) {
-        let dropped = drop_keep(cx, namespace, name)?;
-        return Ok(if was_unsaved { Outcome::Updated(true) } else { dropped });
+        let Changed(was_kept) = drop_keep(cx, namespace, name)?;
+        return Ok(Changed(was_kept || was_unsaved));
     }
     let deleted = replace_alarm(cx, namespace, name, None)?;
     drop_keep(cx, namespace, name).map(|_| deleted)

@@ -20,7 +20,7 @@ use super::records::{AlarmCounts, AlarmRecord};
 use super::unsaved::await_save;
 use super::writes::{TimeEntry, has_lasting_alarms, put_alarm_counts, replace_alarm};
 use crate::backends::{BackendReads, BackendRecord, back_off_ms, backend_changed, put_backend};
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal, full};
 use crate::kept::{Due, Keep, change_rules};
 use crate::templates::{TEMPLATES_MAX, TemplateReads};
 use holdfast_keys::{KeyReads, KeyRecord};
@@ -35,12 +35,9 @@ pub(super) fn wake_key(
     key: &KeyConfig,
     template: &str,
     at_ms: u64,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     let index = cx.at.index;
-    let mut alarm = match new_alarm(cx, key, template, at_ms, index)? {
-        Ok(alarm) => alarm,
-        Err(refusal) => return Ok(Outcome::Refused(refusal)),
-    };
+    let mut alarm = new_alarm(cx, key, template, at_ms, index)?;
     // An alarm that has rung stays rung if it is set to the same time again.
     let same = cx.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
     alarm.rung_index = same.and_then(|old| old.rung_index);
@@ -48,7 +45,7 @@ pub(super) fn wake_key(
         alarm.rung_index = alarm.rung_index.map(|_| index);
         alarm.unread_since = Some(index);
     }
-    replace_alarm(cx, &key.namespace, &key.name, Some(alarm))
+    Ok(replace_alarm(cx, &key.namespace, &key.name, Some(alarm))?)
 }
 
 /// Sets or deletes a key's alarm at the request of the backend that holds the key.
@@ -58,21 +55,18 @@ pub(super) fn change_alarm(
     backend: &BackendRecord,
     sequence: u64,
     at_ms: Option<u64>,
-) -> Result<Outcome, StateError> {
-    let Some(from) = &backend.template else { return Ok(Outcome::Refused(Refusal::NoTemplateForAlarm)) };
+) -> CommandResult<Changed> {
+    let from = backend.template.as_ref().ok_or(Refusal::NoTemplateForAlarm)?;
     if backend.alarm_sequence >= Some(sequence) {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     let key = &backend.key;
     let old = cx.view().alarm(&key.namespace, &key.name)?;
     // Protect another template's alarm: the backend's tenant may not be allowed to use that template.
     let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
     let wanted = match at_ms {
-        Some(_) if is_foreign => return Ok(Outcome::Refused(Refusal::AlarmOfOtherTemplate)),
-        Some(at_ms) => match new_alarm(cx, key, &from.name, at_ms, from.version)? {
-            Ok(alarm) => Some(alarm),
-            Err(refusal) => return Ok(Outcome::Refused(refusal)),
-        },
+        Some(_) if is_foreign => return Err(Refusal::AlarmOfOtherTemplate.into()),
+        Some(at_ms) => Some(new_alarm(cx, key, &from.name, at_ms, from.version)?),
         None => None,
     };
     let is_same = old.as_ref().zip(wanted.as_ref()).is_some_and(|(old, wanted)| old.is_same(wanted));
@@ -83,7 +77,7 @@ pub(super) fn change_alarm(
         Some(old) if is_foreign || is_same => Some(old.clone()),
         _ => wanted,
     };
-    let outcome = replace_alarm(cx, &key.namespace, &key.name, new)?;
+    let changed = replace_alarm(cx, &key.namespace, &key.name, new)?;
 
     let mut backend = cx.view().known_backend(id)?;
     backend.alarm_sequence = Some(sequence);
@@ -108,7 +102,7 @@ pub(super) fn change_alarm(
         }
     }
     put_backend(cx, id, &mut backend);
-    Ok(outcome)
+    Ok(changed)
 }
 
 /// Builds a waiting alarm, or refuses if the template is missing or a limit is reached. The caller saw the
@@ -119,31 +113,28 @@ fn new_alarm(
     template: &str,
     at_ms: u64,
     known_at: u64,
-) -> Result<Result<AlarmRecord, Refusal>, StateError> {
-    let record = cx.view().template_in(&key.namespace, template)?;
-    let Some(record) = record.filter(|it| it.first_version <= known_at) else {
-        return Ok(Err(Refusal::NoSuchTemplate(template.to_owned())));
-    };
-    let full = |what| Ok(Err(Refusal::Full(what)));
+) -> CommandResult<AlarmRecord> {
+    let record = cx.view().template_in(&key.namespace, template)?.filter(|it| it.first_version <= known_at);
+    let record = record.ok_or_else(|| Refusal::NoSuchTemplate(template.to_owned()))?;
     match cx.view().stored_alarm(&key.namespace, &key.name)? {
         None if cx.view().alarm_counts()?.alarms >= ALARMS_MAX => {
-            full(format!("the number of alarms ({ALARMS_MAX})"))
+            Err(full(format!("the number of alarms ({ALARMS_MAX})")))
         }
         None if cx.view().namespace_alarms(&key.namespace)? >= ALARMS_PER_NAMESPACE_MAX => {
-            full(format!("the number of alarms in one namespace ({ALARMS_PER_NAMESPACE_MAX})"))
+            Err(full(format!("the number of alarms in one namespace ({ALARMS_PER_NAMESPACE_MAX})")))
         }
-        _ => Ok(Ok(AlarmRecord {
+        _ => Ok(AlarmRecord {
             template: template.to_owned(),
             template_id: record.first_version,
             tag: key.tag.clone(),
             at_ms,
             ..AlarmRecord::default()
-        })),
+        }),
     }
 }
 
 /// Rings a batch of due alarms. Templates get equal shares of it, so a burst in one cannot delay the others.
-pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, StateError> {
+pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Changed, StateError> {
     let mut due = Vec::new();
     let mut next_at_ms = Vec::new();
     for (row, cursor) in cx.txn.scan(Table::AlarmCursors, &[], None, CURSORS_PER_ENTRY_MAX)? {
@@ -184,7 +175,7 @@ pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Outcome, Sta
     }
     let counts = AlarmCounts { next_at_ms: next_at_ms.into_iter().min(), ..cx.view().alarm_counts()? };
     put_alarm_counts(cx, &counts);
-    Ok(Outcome::Updated(has_changed))
+    Ok(Changed(has_changed))
 }
 
 fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), StateError> {

@@ -1,7 +1,7 @@
 use super::reads::AlarmReads;
 use super::records::{AlarmCounts, AlarmRecord};
 use crate::backends::{BackendReads, put_backend};
-use crate::entry::{Context, Outcome};
+use crate::entry::{Changed, Context};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
@@ -37,10 +37,10 @@ pub(crate) fn replace_alarm(
     namespace: &str,
     name: &str,
     new: Option<AlarmRecord>,
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     let old = cx.view().stored_alarm(namespace, name)?;
     if old == new {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     let row = row_keys::pair(namespace, name);
     let mut counts = cx.view().alarm_counts()?;
@@ -75,7 +75,7 @@ pub(crate) fn replace_alarm(
         }
     }
     put_alarm_counts(cx, &counts);
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {

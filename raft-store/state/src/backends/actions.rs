@@ -10,7 +10,7 @@ use super::records::{BackendRecord, Revocation};
 use super::writes::{
     backend_changed, delete_action, drone_of_session, next_terminate_key, put_action, put_backend,
 };
-use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB, Wakeup, wake};
+use crate::entry::{Changed, CommandResult, Context, Refusal, SPAWN_SUB, Wakeup, full, wake};
 use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
@@ -21,7 +21,7 @@ pub(crate) fn ack_actions(
     drone_id: i32,
     session: &str,
     action_ids: &[String],
-) -> Result<Outcome, StateError> {
+) -> Result<(), StateError> {
     if drone_of_session(cx, drone_id, session)?.is_some() {
         if action_ids.is_empty() {
             wake(cx, Wakeup::SessionClosed { drone_id });
@@ -30,7 +30,7 @@ pub(crate) fn ack_actions(
             delete_action(cx, drone_id, row_key)?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 pub(crate) fn terminate(
@@ -38,11 +38,10 @@ pub(crate) fn terminate(
     backend_id: &str,
     kind: TerminationKind,
     reason: TerminationReason,
-) -> Result<Outcome, StateError> {
-    let Some(backend) = cx.view().backend(backend_id)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
-    };
-    Ok(Outcome::Updated(request_termination(cx, backend_id, backend, kind, reason)?))
+) -> CommandResult<Changed> {
+    let backend =
+        cx.view().backend(backend_id)?.ok_or_else(|| Refusal::NoSuchBackend(backend_id.to_owned()))?;
+    Ok(Changed(request_termination(cx, backend_id, backend, kind, reason)?))
 }
 
 /// Requests a backend's termination, unless it has terminated. An earlier request that is at least as hard is
@@ -128,10 +127,9 @@ pub(crate) fn delete_actions_of(cx: &mut Context, backend: &BackendRecord) -> Re
     }
 }
 
-pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> Result<Outcome, StateError> {
-    let Some(mut backend) = cx.view().backend(backend_id)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
-    };
+pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> CommandResult<Changed> {
+    let mut backend =
+        cx.view().backend(backend_id)?.ok_or_else(|| Refusal::NoSuchBackend(backend_id.to_owned()))?;
     let revocations = &mut backend.access.revocations;
     let is_recent = |revocation: &Revocation| cx.now_ms.saturating_sub(revocation.at_ms) < REVOCATION_KEEP_MS;
     let keeps_old = cx.format_level >= FORMAT_LEVEL_TENANTS;
@@ -140,8 +138,7 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> R
     let oldest = usize::from(revocations.first().is_some_and(|first| first.user == Revocation::EVERY_USER));
     if revocations.len() - oldest >= REVOKED_USERS_MAX {
         if is_recent(&revocations[oldest]) {
-            let what = "the number of revoked users of this backend".to_owned();
-            return Ok(Outcome::Refused(Refusal::Full(what)));
+            return Err(full("the number of revoked users of this backend"));
         }
         // Dropping the oldest revocation would make its tokens valid again, so widen it to all users. Other
         // users' tokens of that age have expired anyway, if they had the default lifetime.
@@ -152,5 +149,5 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> R
     let at_ms = cx.now_ms;
     revocations.push(Revocation { user: user.to_owned(), index, at_ms });
     put_backend(cx, backend_id, &mut backend);
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

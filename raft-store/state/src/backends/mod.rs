@@ -28,7 +28,7 @@ pub use eligible::{Demand, is_eligible};
 pub use launch::Launch;
 pub use limits::*;
 pub use placement_record::{Demotion, SchedulingState, StartRecord, Workload};
-pub use reads::{BackendReads, BackendRows, outcome_of_found};
+pub use reads::{BackendReads, BackendRows, acquisition_of};
 pub use records::{
     ActivityRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Presence,
     Revocation, SubdomainRecord,

@@ -11,7 +11,7 @@ use super::limits::{SUPPLIED_ID_KEEP_MS, SUPPLIED_IDS_MAX};
 use super::reads::BackendReads;
 use super::records::{BackendRecord, SubdomainRecord};
 use super::writes::forget_supplied_ids;
-use crate::entry::{Context, Refusal, SWEEP_RECORDS_MAX};
+use crate::entry::{CommandResult, Context, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
 
@@ -26,12 +26,12 @@ pub(crate) fn check_subdomain(
     namespace: &str,
     spawn: &Spawn,
     is_confined: bool,
-) -> Result<Option<Refusal>, StateError> {
-    let Some(subdomain) = &spawn.subdomain else { return Ok(None) };
+) -> CommandResult<()> {
+    let Some(subdomain) = &spawn.subdomain else { return Ok(()) };
     let owner = cx.view().subdomain(&row_keys::host(subdomain, &spawn.cluster))?;
     let is_taken =
         owner.is_some_and(|owner| owner.namespace != namespace && (is_confined || owner.is_confined));
-    Ok(is_taken.then(|| Refusal::SubdomainTaken(subdomain.clone())))
+    if is_taken { Err(Refusal::SubdomainTaken(subdomain.clone()).into()) } else { Ok(()) }
 }
 
 /// Adds a backend to the index of its namespace, and counts it for its subdomain.

@@ -1,5 +1,5 @@
 use super::records::{BackendRecord, SubdomainRecord};
-use crate::entry::{Holder, Outcome, Refusal};
+use crate::entry::{Acquisition, CommandResult, Holder, Refusal};
 use easy_ext::ext;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
 use holdfast_tables::codec::decode;
@@ -83,8 +83,8 @@ pub impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// Returns the outcome of a connect to a held key, or `None` if the key is free or expired at `now_ms`.
-    fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
+    /// Returns the result of a connect to a held key, or `None` if the key is free or expired at `now_ms`.
+    fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> CommandResult<Option<Acquisition>> {
         self.held_key(key, now_ms)?.map(|record| self.held_by(key, None, record)).transpose()
     }
 
@@ -93,15 +93,14 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
     }
 
-    /// Returns the outcome of a connect that names `template` and finds the key's unexpired `record`.
+    /// Returns the result of a connect that names `template` and finds the key's unexpired `record`.
     fn held_by(
         &self,
         key: &KeyConfig,
         template: Option<&str>,
         record: KeyRecord,
-    ) -> Result<Outcome, StateError> {
-        let found = self.backend_for(key, template, record)?;
-        Ok(found.map_or_else(Outcome::Refused, |(id, backend)| outcome_of_found(&id, backend)))
+    ) -> CommandResult<Acquisition> {
+        self.backend_for(key, template, record).map(|(id, backend)| acquisition_of(&id, backend))
     }
 
     /// Returns the backend that [`Self::held_by`] would connect to, with its id, or the refusal.
@@ -110,18 +109,18 @@ pub impl<R: ReadState> View<R> {
         key: &KeyConfig,
         template: Option<&str>,
         record: KeyRecord,
-    ) -> Result<Result<(String, BackendRecord), Refusal>, StateError> {
+    ) -> CommandResult<(String, BackendRecord)> {
         let id = match record.holder {
             // Check the tag first: a mismatch is final, even if the backend is terminating.
-            _ if record.tag != key.tag => return Ok(Err(Refusal::TagMismatch { held: record.tag })),
-            KeyHolder::Program { name, .. } => return Ok(Err(Refusal::Held { holder: name })),
+            _ if record.tag != key.tag => return Err(Refusal::TagMismatch { held: record.tag }.into()),
+            KeyHolder::Program { name, .. } => return Err(Refusal::Held { holder: name }.into()),
             KeyHolder::Backend { id, .. } => id,
         };
         let backend = self.known_backend(&id)?;
         if template.is_some() && backend.template_name() != template && !backend.is_waited_for() {
-            return Ok(Err(Refusal::OtherTemplate));
+            return Err(Refusal::OtherTemplate.into());
         }
-        Ok(Ok((id, backend)))
+        Ok((id, backend))
     }
 
     /// Returns a page of up to `limit` backends whose ids begin with `prefix`, after the id `cursor`.
@@ -238,9 +237,13 @@ pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
     }
 }
 
-/// Returns the outcome of a connect that found `backend` holding its key.
-pub fn outcome_of_found(backend_id: &str, backend: BackendRecord) -> Outcome {
+/// Returns the result of a connect that found `backend` holding its key.
+pub fn acquisition_of(backend_id: &str, backend: BackendRecord) -> Acquisition {
     let own_ttl_ms = backend.ttl_ms;
-    let holder = holder_of(backend_id, backend);
-    if holder.is_waited_for { Outcome::Leaving(holder) } else { Outcome::held(holder, false, own_ttl_ms) }
+    let holder = Box::new(holder_of(backend_id, backend));
+    if holder.is_waited_for {
+        Acquisition::Leaving(holder)
+    } else {
+        Acquisition::Held { holder, is_new: false, own_ttl_ms }
+    }
 }

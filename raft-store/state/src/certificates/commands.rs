@@ -6,7 +6,7 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_HOST_CHECKS, FORMAT_LEVEL_TLS};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 
-/// An idempotent change to certificates. The outcome is `Updated`, unless a size limit is exceeded.
+/// An idempotent change to certificates. It is refused only if it exceeds a size limit.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum TlsCommand {
     /// Turns ACME ordering on or off, and retries the failed orders for the cluster's own names.

@@ -8,15 +8,15 @@ use super::records::{
     AcmeAccount, AcmeConfig, OrderProgress, TlsDue, TlsName, TlsPems, TlsSettings, Validity,
     covering_wildcard,
 };
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Accepted, Changed, CommandError, CommandResult, Context, Wakeup, full, wake};
 use crate::hosts::HostReads;
 use holdfast_tables::{StateError, Table, WEEK_MS, count_down, row_keys};
 use holdfast_types::SecretText;
 use holdfast_types::backend::message;
 use std::collections::BTreeSet;
 
-pub(super) fn too_large() -> Outcome {
-    Outcome::Refused(Refusal::Full("the size of a certificate or of its order".to_owned()))
+pub(super) fn too_large() -> CommandError {
+    full("the size of a certificate or of its order")
 }
 
 pub(super) fn tls_now_ms(cx: &Context) -> Result<u64, StateError> {
@@ -28,9 +28,9 @@ fn put_tls_settings(cx: &mut Context, settings: &TlsSettings) {
     wake(cx, Wakeup::Tls);
 }
 
-pub(super) fn configure_acme(cx: &mut Context, acme: Option<AcmeConfig>) -> Result<Outcome, StateError> {
+pub(super) fn configure_acme(cx: &mut Context, acme: Option<AcmeConfig>) -> CommandResult<Changed> {
     if acme.as_ref().is_some_and(|acme| acme.names.len() > CERTIFICATE_NAMES_MAX) {
-        return Ok(Outcome::Refused(Refusal::Full("the number of the cluster's names".to_owned())));
+        return Err(full("the number of the cluster's names"));
     }
     let mut settings = cx.view().tls_settings()?;
     let names: BTreeSet<_> = acme.iter().chain(&settings.acme).flat_map(|it| it.names.clone()).collect();
@@ -42,12 +42,12 @@ pub(super) fn configure_acme(cx: &mut Context, acme: Option<AcmeConfig>) -> Resu
         put_tls_settings(cx, &TlsSettings { acme, review_after: Some(String::new()), ..settings });
     }
     names.iter().try_for_each(|name| retry_tls_name(cx, name))?;
-    Ok(Outcome::Updated(is_new))
+    Ok(Changed(is_new))
 }
 
-pub(super) fn review_hosts(cx: &mut Context) -> Result<Outcome, StateError> {
+pub(super) fn review_hosts(cx: &mut Context) -> Result<Changed, StateError> {
     let mut settings = cx.view().tls_settings()?;
-    let Some(after) = settings.review_after.take() else { return Ok(Outcome::Updated(false)) };
+    let Some(after) = settings.review_after.take() else { return Ok(Changed(false)) };
     let hosts = cx.view().hosts(&after, TLS_REVIEW_HOSTS_MAX)?;
     settings.review_after = hosts.get(TLS_REVIEW_HOSTS_MAX - 1).map(|(last, _)| last.clone());
     put_tls_settings(cx, &settings);
@@ -55,16 +55,16 @@ pub(super) fn review_hosts(cx: &mut Context) -> Result<Outcome, StateError> {
     for name in hosts.iter().map(|(host, _)| host).chain(of_cluster) {
         reschedule_tls_name(cx, name)?;
     }
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 pub(super) fn set_account(
     cx: &mut Context,
     previous: Option<&String>,
     account: &AcmeAccount,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Accepted> {
     if account.credentials.expose().len() > PEM_BYTES_MAX {
-        return Ok(too_large());
+        return Err(too_large());
     }
     let settings = cx.view().tls_settings()?;
     let present = settings.account.as_ref();
@@ -73,7 +73,7 @@ pub(super) fn set_account(
     if is_accepted {
         put_tls_settings(cx, &TlsSettings { account: Some(account.clone()), ..settings });
     }
-    Ok(Outcome::Updated(is_accepted))
+    Ok(Accepted(is_accepted))
 }
 
 pub(super) fn install_certificate(
@@ -81,9 +81,9 @@ pub(super) fn install_certificate(
     names: &BTreeSet<String>,
     pem: &SecretText,
     validity: Validity,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     if names.len() > CERTIFICATE_NAMES_MAX || pem.expose().len() > PEM_BYTES_MAX {
-        return Ok(too_large());
+        return Err(too_large());
     }
     let mut own_names = cx.view().tls_settings()?.own_names;
     for name in names {
@@ -91,13 +91,13 @@ pub(super) fn install_certificate(
     }
     if own_names > OWN_CERTIFICATE_NAMES_MAX {
         let what = format!("the number of names with own certificates ({OWN_CERTIFICATE_NAMES_MAX})");
-        return Ok(Outcome::Refused(Refusal::Full(what)));
+        return Err(full(what));
     }
     let mut is_new = false;
     for name in names {
         is_new |= set_own(cx, name, Some((pem.clone(), validity)))?;
     }
-    Ok(Outcome::Updated(is_new))
+    Ok(Changed(is_new))
 }
 
 /// Sets or removes the operator's own certificate for `name`. Returns true if it changed.
@@ -125,11 +125,11 @@ pub(super) fn set_own(
     Ok(true)
 }
 
-pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> Result<Outcome, StateError> {
-    let Some(record) = cx.view().tls_name(name)? else { return Ok(Outcome::Updated(false)) };
+pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> Result<Accepted, StateError> {
+    let Some(record) = cx.view().tls_name(name)? else { return Ok(Accepted(false)) };
     let record = TlsName { dns_problem: problem.map(message), ..record };
     cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
-    Ok(Outcome::Updated(true))
+    Ok(Accepted(true))
 }
 
 /// Reschedules `name` after the host names or the settings changed. Writes nothing in a cluster that has

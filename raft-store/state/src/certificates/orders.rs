@@ -8,7 +8,7 @@ use super::limits::{
 use super::names::{bump_pems_revision, load_tls_name, order_time_ms, put_tls_name, tls_now_ms, too_large};
 use super::reads::CertificateReads;
 use super::records::{FailureKind, IssuedCertificate, OrderFailure, OrderLease, OrderProgress, TlsName};
-use crate::entry::{Context, Outcome};
+use crate::entry::{Accepted, CommandResult, Context};
 use holdfast_tables::old_levels::FORMAT_LEVEL_HOST_CHECKS;
 use holdfast_tables::{HOUR_MS, ReadState, StateError, Table, WEEK_MS, row_keys};
 use holdfast_types::SecretText;
@@ -137,7 +137,7 @@ pub(super) fn lease_order(
     name: &str,
     controller: u64,
     id: u64,
-) -> Result<Outcome, StateError> {
+) -> Result<Accepted, StateError> {
     let now_ms = tls_now_ms(cx)?;
     let mut record = load_tls_name(cx, name)?;
     let holds = |record: &TlsName| record.progress.lease.is_some_and(|lease| lease.id == id);
@@ -152,23 +152,18 @@ pub(super) fn lease_order(
     }
     let is_granted = holds(&record);
     put_tls_name(cx, name, record)?;
-    Ok(Outcome::Updated(is_granted))
+    Ok(Accepted(is_granted))
 }
 
 /// Applies a step of a certificate order. An expired lease stays usable until another one is granted.
-pub(super) fn order_step(
-    cx: &mut Context,
-    name: &str,
-    id: u64,
-    step: &OrderStep,
-) -> Result<Outcome, StateError> {
+pub(super) fn order_step(cx: &mut Context, name: &str, id: u64, step: &OrderStep) -> CommandResult<Accepted> {
     if step_bytes(step) > PEM_BYTES_MAX {
-        return Ok(too_large());
+        return Err(too_large());
     }
     let now_ms = tls_now_ms(cx)?;
     let mut record = load_tls_name(cx, name)?;
     let Some(lease) = record.progress.lease.filter(|lease| lease.id == id) else {
-        return Ok(Outcome::Updated(false));
+        return Ok(Accepted(false));
     };
     record.progress.next_at_ms = now_ms.saturating_add(ORDER_LEASE_MS);
     let mut is_accepted = true;
@@ -177,7 +172,7 @@ pub(super) fn order_step(
         OrderStep::Begin => is_accepted = lease.has_begun || begin_order(cx, name, &mut record, lease)?,
         OrderStep::Store(ref order) => record.progress.order = Some(order.clone()),
         OrderStep::Issued { ref chain, validity, renew_at_ms, next_check_ms } => {
-            let Some(order) = record.progress.order.take() else { return Ok(Outcome::Updated(false)) };
+            let Some(order) = record.progress.order.take() else { return Ok(Accepted(false)) };
             let pem = SecretText::new(format!("{}\n{chain}", order.key.expose().trim_end()));
             bump_pems_revision(cx, name, &mut record, |pems| pems.issued = Some(pem))?;
             let directory = record.progress.directory.clone();
@@ -190,7 +185,7 @@ pub(super) fn order_step(
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Checked { renew_at_ms, next_check_ms } => {
-            let Some(issued) = &mut record.issued else { return Ok(Outcome::Updated(false)) };
+            let Some(issued) = &mut record.issued else { return Ok(Accepted(false)) };
             issued.renew_at_ms = renew_at_ms;
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
@@ -209,7 +204,7 @@ pub(super) fn order_step(
         }
     }
     put_tls_name(cx, name, record)?;
-    Ok(Outcome::Updated(is_accepted))
+    Ok(Accepted(is_accepted))
 }
 
 /// Counts a new order and returns true. If no order may be made, ends the lease and returns false.

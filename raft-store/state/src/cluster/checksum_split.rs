@@ -5,7 +5,7 @@
 //! same outcome for an acquisition.
 
 use super::checksums::show_values;
-use crate::entry::{Context, Outcome, Refusal, put_checksums};
+use crate::entry::{Changed, CommandResult, Context, Refusal, put_checksums};
 use holdfast_tables::{
     AcceptedChecksum, CHECKSUM_SPLIT_VALUES_MAX, ChecksumSplit, ChecksumsRecord, StateError,
 };
@@ -14,16 +14,16 @@ pub(crate) fn note_checksum_split(
     cx: &mut Context,
     index: u64,
     values: &[(u64, u64)],
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     // Ignore a late report of a split that an operator has already resolved.
     if cx.checksums.accepted.is_some_and(|accepted| index <= accepted.index) {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     let mut split = match &cx.checksums.split {
         None => ChecksumSplit { index, values: Vec::new() },
         Some(known) if known.index == index => known.clone(),
         // Keep the recorded checksum mismatch, since resolving it also settles those at other indexes.
-        Some(_) => return Ok(Outcome::Updated(false)),
+        Some(_) => return Ok(Changed(false)),
     };
     for (member, value) in values {
         if let Err(at) = split.values.binary_search_by_key(member, |(known, _)| *known)
@@ -37,16 +37,14 @@ pub(crate) fn note_checksum_split(
         let record = ChecksumsRecord { split: Some(split), ..cx.checksums.clone() };
         put_checksums(cx, record);
     }
-    Ok(Outcome::Updated(changed))
+    Ok(Changed(changed))
 }
 
-pub(crate) fn accept_checksum(cx: &mut Context, index: u64, value: u64) -> Result<Outcome, StateError> {
-    let refused = |why: String| Ok(Outcome::Refused(Refusal::Checksum(why)));
+pub(crate) fn accept_checksum(cx: &mut Context, index: u64, value: u64) -> CommandResult<Changed> {
+    let refused = |why: String| Err(Refusal::Checksum(why).into());
     let Some(split) = &cx.checksums.split else {
         return match cx.checksums.accepted {
-            Some(accepted) if (accepted.index, accepted.value) == (index, value) => {
-                Ok(Outcome::Updated(false))
-            }
+            Some(accepted) if (accepted.index, accepted.value) == (index, value) => Ok(Changed(false)),
             _ => refused("the controllers' checksums do not differ: there is nothing to decide".to_owned()),
         };
     };
@@ -59,5 +57,5 @@ pub(crate) fn accept_checksum(cx: &mut Context, index: u64, value: u64) -> Resul
     }
     let accepted = AcceptedChecksum { index, value, at_ms: cx.now_ms };
     put_checksums(cx, ChecksumsRecord { split: None, accepted: Some(accepted) });
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

@@ -3,21 +3,21 @@
 use super::commands::FormCluster;
 use super::format_level::set_format_level;
 use crate::access::{FIRST_ACCESS_TOKEN, create_access_token};
-use crate::entry::{Context, Outcome, Refusal, Wakeup, put_cluster, wake};
+use crate::entry::{
+    Changed, CommandResult, Context, Formed, Refusal, Wakeup, catch_refusal, put_cluster, wake,
+};
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_tables::{ClusterRecord, StateError, Table, row_keys};
+use holdfast_tables::{ClusterRecord, Table, row_keys};
 use holdfast_types::AccessGrant;
 
-pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outcome, StateError> {
+pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> CommandResult<Formed> {
     if cx.cluster.is_some() {
-        return Ok(Outcome::Formed(false));
+        return Ok(Formed(false));
     }
     let ceiling = form.max_ttl_ms.map_or(Ok(()), |ms| form.lease.check_max_ttl("max_ttl_ms", ms));
-    if let Err(error) = form.lease.check().and(ceiling) {
-        return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
-    }
+    form.lease.check().and(ceiling).map_err(|error| Refusal::Lease(error.to_string()))?;
     if form.max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
-        return Ok(Outcome::Refused(Refusal::LevelTooLow));
+        return Err(Refusal::LevelTooLow.into());
     }
     // Never lower the format level: a restored state already has one.
     set_format_level(cx, form.format_level.max(cx.format_level))?;
@@ -41,25 +41,28 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> Result<Outco
     }
     put_cluster(cx, record);
     if let Some(digest) = &form.admin_digest {
-        create_access_token(cx, digest, FIRST_ACCESS_TOKEN, &AccessGrant::ADMIN, None, None)?;
+        // Ignore a refusal: the cluster is formed even if a restored state has a token of this name.
+        let created = create_access_token(cx, digest, FIRST_ACCESS_TOKEN, &AccessGrant::ADMIN, None, None);
+        _ = catch_refusal(created)?;
     }
     wake(cx, Wakeup::Formed);
-    Ok(Outcome::Formed(true))
+    Ok(Formed(true))
 }
 
-pub(crate) fn raise_max_ttl(cx: &mut Context, max_ttl_ms: u64) -> Result<Outcome, StateError> {
+pub(crate) fn raise_max_ttl(cx: &mut Context, max_ttl_ms: u64) -> CommandResult<Changed> {
     let cluster = cx.cluster()?.clone();
     let ceiling_ms = cluster.ceiling_ms();
     if max_ttl_ms == ceiling_ms {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     if max_ttl_ms < ceiling_ms {
         let why = format!("max_ttl_ms is {ceiling_ms}, and only a restore can lower it");
-        return Ok(Outcome::Refused(Refusal::Lease(why)));
+        return Err(Refusal::Lease(why).into());
     }
-    if let Err(error) = cluster.lease.check_max_ttl("max_ttl_ms", max_ttl_ms) {
-        return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
-    }
+    cluster
+        .lease
+        .check_max_ttl("max_ttl_ms", max_ttl_ms)
+        .map_err(|error| Refusal::Lease(error.to_string()))?;
     put_cluster(cx, ClusterRecord { max_ttl_ms: Some(max_ttl_ms), ..cluster });
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

@@ -1,7 +1,7 @@
 //! Sets and raises the cluster's format level ([`holdfast_tables::codec`]).
 
 use crate::backends::backfill;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal};
 use holdfast_tables::codec::check_level;
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{StateError, Table, row_keys};
@@ -20,11 +20,11 @@ pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), State
 }
 
 /// Raises the format level, unless a member has joined since the members in `asked` confirmed support.
-pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) -> Result<Outcome, StateError> {
-    let refused = |why| Ok(Outcome::Refused(Refusal::FormatLevel(why)));
+pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) -> CommandResult<Changed> {
+    let refused = |why| Err(Refusal::FormatLevel(why).into());
     if level <= cx.format_level {
         return match cx.format_level {
-            same if same == level => Ok(Outcome::Updated(false)),
+            same if same == level => Ok(Changed(false)),
             now => refused(format!("the format level is {now}, and is never lowered")),
         };
     }
@@ -36,5 +36,5 @@ pub(crate) fn raise_format_level(cx: &mut Context, level: u32, asked: &[u64]) ->
     }
     set_format_level(cx, level)?;
     cx.txn.put(Table::Meta, row_keys::FORMAT_SINCE.to_vec(), cx.at.index.to_be_bytes().to_vec());
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

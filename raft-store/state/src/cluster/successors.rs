@@ -1,11 +1,10 @@
 //! Stops and resumes a cluster that a restore has superseded ([`holdfast_tables::SuccessorsRecord`]).
 
 use super::commands::SuccessorCommand;
-use crate::entry::{Context, Outcome};
+use crate::entry::{Changed, Context};
 use holdfast_tables::{StateError, Table, row_keys};
 
-/// Applies `command`. The outcome is `Updated(true)` if the record changed.
-pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> Result<Outcome, StateError> {
+pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> Result<Changed, StateError> {
     let before = cx.view().successors()?;
     let mut record = before.clone();
     match command {
@@ -19,5 +18,5 @@ pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> R
         cx.txn.put(Table::Meta, row_keys::SUCCESSORS.to_vec(), cx.encode(&record));
         cx.superseded_by = record.superseded_by;
     }
-    Ok(Outcome::Updated(changed))
+    Ok(Changed(changed))
 }

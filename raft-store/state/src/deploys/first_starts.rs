@@ -5,7 +5,7 @@
 
 use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneReads};
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context};
 use crate::files::{FileReads, UndoReads, begin_period, delete_undo, has_ended};
 use crate::kept::end_back_off;
 use crate::templates::{
@@ -87,18 +87,16 @@ fn doubt_setback(versions: &mut KeyVersions) {
 }
 
 /// Lets a key that is pinned to an earlier or later template version try the current one.
-pub(crate) fn unpin_key(cx: &mut Context, name: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
-    let Some(current) = cx.view().template_in(&key.namespace, name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
-    };
+pub(crate) fn unpin_key(cx: &mut Context, name: &str, key: &KeyConfig) -> CommandResult<Changed> {
+    let current = cx.view().usable_template(&key.namespace, name)?;
     let served = cx.view().key_versions_of(key, name)?.and_then(|versions| versions.served());
     if served.is_none_or(|served| served == current.version) {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     change_key_versions(cx, key, |versions| {
         versions.setback = None;
         versions.may_go_back_to = Some(current.version);
     })?;
     end_back_off(cx, key, name)?;
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

@@ -1,15 +1,15 @@
 //! Stores, rolls back and deletes templates.
 
 use crate::alarms::void_alarms;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal, Stored, full};
 use crate::files::{check_code, end_code_upload};
 use crate::templates::{
     TEMPLATES_MAX, Template, TemplateReads, TemplateRecord, TemplateVersion, VersionReads, VersionState,
     add_version, delete_versions, put_counts, put_version,
 };
-use holdfast_tables::{StateError, Table, count_down};
+use holdfast_tables::{Table, count_down};
 
-pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> Result<Outcome, StateError> {
+pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> CommandResult<Stored> {
     put_current_version(cx, name, template, None)
 }
 
@@ -18,16 +18,14 @@ fn put_current_version(
     name: &str,
     template: &Template,
     stands_for: Option<u64>,
-) -> Result<Outcome, StateError> {
-    if let Some(refusal) = check_code(cx, name, template)? {
-        return Ok(Outcome::Refused(refusal));
-    }
+) -> CommandResult<Stored> {
+    check_code(cx, name, template)?;
     let known = cx.view().template(name)?;
     let version = cx.at.index;
     if known.is_none() {
         let mut counts = cx.view().template_counts()?;
         if counts.templates >= TEMPLATES_MAX {
-            return Ok(Outcome::Refused(Refusal::Full(format!("the number of templates ({TEMPLATES_MAX})"))));
+            return Err(full(format!("the number of templates ({TEMPLATES_MAX})")));
         }
         counts.templates += 1;
         put_counts(cx, &counts);
@@ -37,15 +35,13 @@ fn put_current_version(
         known.map_or((version, 0), |known| (known.first_version, known.kept_keys));
     let record = TemplateRecord { template: template.clone(), version, first_version, kept_keys };
     cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
-    Ok(Outcome::Stored { version, kept_keys })
+    Ok(Stored { version, kept_keys })
 }
 
-pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, StateError> {
-    let Some(known) = cx.view().template(name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
-    };
+pub(crate) fn delete_template(cx: &mut Context, name: &str) -> CommandResult<Changed> {
+    let known = cx.view().template(name)?.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned()))?;
     if known.kept_keys > 0 {
-        return Ok(Outcome::Refused(Refusal::TemplateInUse(known.kept_keys)));
+        return Err(Refusal::TemplateInUse(known.kept_keys).into());
     }
     let mut counts = cx.view().template_counts()?;
     count_down(&mut counts.templates, "templates")?;
@@ -54,7 +50,7 @@ pub(crate) fn delete_template(cx: &mut Context, name: &str) -> Result<Outcome, S
     end_code_upload(cx, name)?;
     void_alarms(cx, name, known.first_version)?;
     cx.txn.delete(Table::Templates, name.into());
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 /// Whether a rollback also moves the keys that have already run a later template version successfully.
@@ -71,18 +67,12 @@ pub(crate) fn roll_back(
     to: u64,
     cause: Option<&str>,
     kind: Rollback,
-) -> Result<Outcome, StateError> {
-    let refused = |refusal| Ok(Outcome::Refused(refusal));
-    match cx.view().template(name)? {
-        None => return refused(Refusal::NoSuchTemplate(name.to_owned())),
-        Some(current) if current.version != from => {
-            return refused(Refusal::VersionChanged(current.version));
-        }
-        Some(_) => {}
+) -> CommandResult<Stored> {
+    let current = cx.view().template(name)?.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned()))?;
+    if current.version != from {
+        return Err(Refusal::VersionChanged(current.version).into());
     }
-    let Some(target) = cx.view().template_version(name, to)? else {
-        return refused(Refusal::NoSuchVersion(to));
-    };
+    let target = cx.view().template_version(name, to)?.ok_or(Refusal::NoSuchVersion(to))?;
     if let Some((cause, broken)) = cause.zip(cx.view().template_version(name, from)?) {
         let state = VersionState::Failed { backend_id: None, cause: cause.to_owned() };
         put_version(cx, name, from, &TemplateVersion { state, ..broken });

@@ -4,7 +4,7 @@
 
 use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneRecord};
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal, Stored};
 use crate::files::{FileReads, check_code};
 use crate::kept::{end_back_off, is_kept};
 use crate::templates::{
@@ -21,20 +21,16 @@ pub(crate) fn try_template(
     template: &Template,
     key: Option<KeyConfig>,
     watch_ms: u64,
-) -> Result<Outcome, StateError> {
-    let Some(current) = cx.view().template(name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
-    };
-    if let Some(refusal) = check_code(cx, name, template)? {
-        return Ok(Outcome::Refused(refusal));
-    }
+) -> CommandResult<Stored> {
+    let current = cx.view().template(name)?.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned()))?;
+    check_code(cx, name, template)?;
     add_version(cx, name, template, VersionState::OnTrial, None)?;
     if let Some(key) = &key {
         end_back_off(cx, key, name)?;
     }
     let version = cx.at.index;
     put_trial(cx, name, &Trial { version, key, watch_ms, backend_id: None, strikes: 0 });
-    Ok(Outcome::Stored { version, kept_keys: current.kept_keys })
+    Ok(Stored { version, kept_keys: current.kept_keys })
 }
 
 pub(crate) fn end_trial(
@@ -42,15 +38,15 @@ pub(crate) fn end_trial(
     name: &str,
     version: u64,
     releases: bool,
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     let Some(trial) = cx.view().trial(name)?.filter(|trial| trial.version == version) else {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     };
     if releases && !cx.view().has_passed(&trial)? {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     close_trial(cx, name, if releases { VersionState::Released } else { VersionState::Withdrawn })?;
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 /// Releases or fails the version on trial, if the backend that has just terminated was trying it.

@@ -7,18 +7,18 @@ use crate::backends::{
     actions_changed, backend_changed, cancel_idle_end, delete_action, delete_actions_of, drone_of_session,
     mark_leaving, put_action, put_backend, put_drone, queue_terminate,
 };
-use crate::entry::{Context, Outcome, SPAWN_SUB};
+use crate::entry::{Context, SPAWN_SUB};
 use crate::files::CodeReads;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
-pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome, StateError> {
+pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), StateError> {
     let drone_id = listed.drone_id;
     let drone = drone_of_session(cx, drone_id, &listed.session)?;
     // Ignore a retry after the list took effect: it would mistake newer backends for missing ones.
     let Some(mut drone) = drone.filter(|drone| !drone.session.is_listed) else {
-        return Ok(Outcome::Done);
+        return Ok(());
     };
     for (id, token) in &listed.absent {
         handle_absent(cx, drone_id, &drone, id, *token)?;
@@ -58,7 +58,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<Outcome,
         put_drone(cx, drone_id, &drone);
         actions_changed(cx, drone_id);
     }
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Resends the spawn of a backend that its drone did not list, or marks it as leaving. Its key stays held.

@@ -16,7 +16,7 @@
 use super::commands::RegisterDrone;
 use super::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATIONS_MAX, NAME_HELD_MS};
 use crate::backends::{BackendReads, DroneReads, DroneRecord, LostDroneRecord, put_drone};
-use crate::entry::{Context, Outcome, PlatformState, Refusal, Wakeup, wake};
+use crate::entry::{Changed, CommandResult, Context, Drained, PlatformState, Refusal, Wakeup, wake};
 use crate::files::{Departure, stop_awaiting};
 use holdfast_keys::Platform;
 use holdfast_keys::{KeyReads, release};
@@ -27,18 +27,17 @@ pub(crate) fn declare_drone_lost(
     cluster: &str,
     name: &str,
     incarnation: &str,
-) -> Result<Outcome, StateError> {
-    let Some((drone_id, mut drone)) = cx.view().drone_by_name(cluster, name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchDrone(name.to_owned())));
-    };
+) -> CommandResult<Drained> {
+    let found = cx.view().drone_by_name(cluster, name)?;
+    let (drone_id, mut drone) = found.ok_or_else(|| Refusal::NoSuchDrone(name.to_owned()))?;
     let mut lost = cx.view().lost_drone(cluster, name)?.unwrap_or_default();
     let is_known = lost.names(incarnation);
     if drone.incarnation != incarnation {
         // The drone has restarted. A retried request must not declare its new process lost.
-        return Ok(match is_known {
-            true => Outcome::Drained { updated: false, remaining: 0 },
-            false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),
-        });
+        return match is_known {
+            true => Ok(Drained { updated: false, remaining: 0 }),
+            false => Err(Refusal::DroneRestarted(name.to_owned()).into()),
+        };
     }
     stop_awaiting(cx, &drone, Departure::DeclaredLost)?;
     let updated = !is_known || !lost.refuses_plane;
@@ -68,21 +67,19 @@ pub(crate) fn declare_drone_lost(
         PlatformState::key_freed(cx, &of.namespace, &of.name, &key)?;
     }
     let remaining = cx.view().known_drone(drone_id)?.backend_count;
-    Ok(Outcome::Drained { updated, remaining })
+    Ok(Drained { updated, remaining })
 }
 
-pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn undo_drone_lost(cx: &mut Context, cluster: &str, name: &str) -> CommandResult<Changed> {
     let Some(mut lost) = cx.view().lost_drone(cluster, name)? else {
-        return Ok(match cx.view().drone_by_name(cluster, name)? {
-            Some(_) => Outcome::Updated(false),
-            None => Outcome::Refused(Refusal::NoSuchDrone(name.to_owned())),
-        });
+        cx.view().drone_by_name(cluster, name)?.ok_or_else(|| Refusal::NoSuchDrone(name.to_owned()))?;
+        return Ok(Changed(false));
     };
     let updated = std::mem::take(&mut lost.refuses_plane);
     if updated {
         put_lost_drone(cx, cluster, name, &lost)?;
     }
-    Ok(Outcome::Updated(updated))
+    Ok(Changed(updated))
 }
 
 /// Refuses the registration of a drone that was declared lost. `old` is the name's current drone record.
@@ -90,14 +87,14 @@ pub(super) fn refuse_lost(
     cx: &Context,
     register: &RegisterDrone,
     old: Option<&DroneRecord>,
-) -> Result<Option<Refusal>, StateError> {
-    let Some(lost) = cx.view().lost_drone(&register.cluster, &register.name)? else { return Ok(None) };
+) -> CommandResult<()> {
+    let Some(lost) = cx.view().lost_drone(&register.cluster, &register.name)? else { return Ok(()) };
     let is_plane = register.data_id.is_none();
     if lost.names(&register.incarnation) || (is_plane && lost.refuses_plane) {
-        return Ok(Some(Refusal::DeclaredLost));
+        return Err(Refusal::DeclaredLost.into());
     }
     let holds_keys = old.is_some_and(|old| old.backend_count > 0 && lost.names(&old.incarnation));
-    Ok(holds_keys.then_some(Refusal::NameTaken))
+    if holds_keys { Err(Refusal::NameTaken.into()) } else { Ok(()) }
 }
 
 fn put_lost_drone(

@@ -8,26 +8,24 @@ use crate::backends::{
     HEARD_REINDEX_MS, HeartbeatRecord, PendingAction, Presence, SpawnTarget, actions_changed,
     backend_changed, delete_action, index_drone, put_action, put_backend, put_drone,
 };
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{CommandResult, Context, Drained, Refusal, Registered, Wakeup, full, wake};
 use crate::files::{Departure, stop_awaiting};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, damaged, each_row, row_keys};
 use holdfast_types::BackendsDigest;
 
-pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Result<Outcome, StateError> {
+pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> CommandResult<Registered> {
     let (drone_id, old) = match cx.view().drone_by_name(&register.cluster, &register.name)? {
         Some((drone_id, drone)) if drone.session.id == register.session => {
-            return Ok(Outcome::Registered { drone_id });
+            return Ok(Registered { drone_id });
         }
         Some((drone_id, drone)) => (drone_id, Some(drone)),
         None if cx.progress.last_drone_id == DRONE_ID_MAX => {
-            return Ok(Outcome::Refused(Refusal::Full("the number of drones".to_owned())));
+            return Err(full("the number of drones"));
         }
         None => (cx.progress.last_drone_id + 1, None),
     };
-    if let Some(refusal) = refuse_lost(cx, register, old.as_ref())? {
-        return Ok(Outcome::Refused(refusal));
-    }
+    refuse_lost(cx, register, old.as_ref())?;
     let restarted = old.as_ref().is_some_and(|old| old.incarnation != register.incarnation);
     if restarted
         && !register.take_over
@@ -35,7 +33,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     {
         let held_ms = NAME_HELD_MS.min(cx.cluster()?.lease.renew_ms / 2);
         if cx.now_ms.saturating_sub(old.heard_at_ms()) < held_ms {
-            return Ok(Outcome::Refused(Refusal::NameTaken));
+            return Err(Refusal::NameTaken.into());
         }
     }
     if register.data_id.is_none() {
@@ -91,7 +89,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Resu
     put_drone(cx, drone_id, &record);
     wake(cx, Wakeup::Session { drone_id, session: register.session.clone() });
     actions_changed(cx, drone_id);
-    Ok(Outcome::Registered { drone_id })
+    Ok(Registered { drone_id })
 }
 
 /// Returns true if the drone's `offered` digest of its backends lacks only the latest spawns, and those can
@@ -172,9 +170,9 @@ fn may_repeat(
         && cx.view().awaits_start(&record.backend_id, backend)?)
 }
 
-pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Result<Outcome, StateError> {
+pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> CommandResult<()> {
     if items.len() > HEARTBEATS_PER_ENTRY_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of heartbeats in one entry".to_owned())));
+        return Err(full("the number of heartbeats in one entry"));
     }
     for item in items {
         let Some(mut drone) = cx.view().drone(item.drone_id)? else { continue };
@@ -198,7 +196,7 @@ pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> Re
         }
         put_drone(cx, item.drone_id, &drone);
     }
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 pub(crate) fn drain_drone(
@@ -207,10 +205,9 @@ pub(crate) fn drain_drone(
     name: &str,
     draining: bool,
     deadline_in_ms: Option<u64>,
-) -> Result<Outcome, StateError> {
-    let Some((drone_id, mut drone)) = cx.view().drone_by_name(cluster, name)? else {
-        return Ok(Outcome::Refused(Refusal::NoSuchDrone(name.to_owned())));
-    };
+) -> CommandResult<Drained> {
+    let found = cx.view().drone_by_name(cluster, name)?;
+    let (drone_id, mut drone) = found.ok_or_else(|| Refusal::NoSuchDrone(name.to_owned()))?;
     let before = drone.drain_deadline_ms;
     let deadline_ms = match deadline_in_ms {
         _ if !draining => None,
@@ -224,10 +221,10 @@ pub(crate) fn drain_drone(
         drone.drain_deadline_ms = deadline_ms;
         put_drone(cx, drone_id, &drone);
     }
-    Ok(Outcome::Drained { updated, remaining: drone.backend_count })
+    Ok(Drained { updated, remaining: drone.backend_count })
 }
 
-pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> Result<Outcome, StateError> {
+pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> Result<(), StateError> {
     if let Some(mut drone) = cx.view().drone(drone_id)?
         && drone.session.id == session
         && !drone.stopping
@@ -235,5 +232,5 @@ pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> R
         drone.stopping = true;
         put_drone(cx, drone_id, &drone);
     }
-    Ok(Outcome::Done)
+    Ok(())
 }

@@ -11,15 +11,18 @@ use crate::backends::{
     BackendReads, BackendRecord, DroneRecord, Presence, backend_changed, delete_action, delete_actions_of,
     drone_of_session, index_backend_end, index_terminated, mark_leaving, put_backend, queue_terminate,
 };
-use crate::entry::{Context, Outcome, ReportOutcome, SPAWN_SUB};
+use crate::entry::{Context, ReportOutcome, SPAWN_SUB};
 use holdfast_keys::{KeyReads, release};
 use holdfast_tables::codec::FORMAT_LEVEL_LATE_ENDS;
 use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
-pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<Outcome, StateError> {
+pub(crate) fn report_states(
+    cx: &mut Context,
+    report: &ReportStates,
+) -> Result<Vec<ReportOutcome>, StateError> {
     let Some(drone) = drone_of_session(cx, report.drone_id, &report.session)? else {
-        return Ok(Outcome::Reported(Vec::new()));
+        return Ok(Vec::new());
     };
     let mut outcomes = Vec::with_capacity(report.reports.len());
     // A starting backend reports several states in a row. Decode and encode its record only once.
@@ -39,7 +42,7 @@ pub(crate) fn report_states(cx: &mut Context, report: &ReportStates) -> Result<O
             put_backend(cx, id, &mut backend);
         }
     }
-    Ok(Outcome::Reported(outcomes))
+    Ok(outcomes)
 }
 
 /// Applies one report, and also returns whether `backend` changed. The caller writes the record.

@@ -18,7 +18,7 @@ use crate::backends::{
     ActivityRecord, BackendReads, DroneReads, backend_changed, cancel_idle_end, drone_of, put_backend,
     queue_terminate, request_termination,
 };
-use crate::entry::{Context, Outcome};
+use crate::entry::{Context, Idle};
 use holdfast_tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
 use holdfast_types::{TerminationKind, TerminationReason};
 
@@ -28,15 +28,14 @@ const REASON: TerminationReason = TerminationReason::Swept;
 /// The minimum delay before a drone again reports an idle backend that is kept awake by its key's due alarm.
 const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
-pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<Outcome, StateError> {
+pub(crate) fn enforce_time_limits(cx: &mut Context) -> Result<(), StateError> {
     let until = row_keys::after_time(cx.now_ms);
     for (entry, _) in cx.txn.scan(Table::BackendEnds, &[], Some(&until), ENDS_PER_ENTRY_MAX)? {
         let id = name_of(Table::BackendEnds, &entry)?;
         let backend = cx.view().known_backend(&id)?;
         request_termination(cx, &id, backend, KIND, REASON)?;
     }
-    end_drained(cx, &until)?;
-    Ok(Outcome::Done)
+    end_drained(cx, &until)
 }
 
 /// Requests the termination of the remaining backends on drones that are past their drain deadline.
@@ -69,17 +68,17 @@ pub(crate) fn record_activity(
     incarnation: &str,
     activity_id: i64,
     items: &[ActivityReport],
-) -> Result<Outcome, StateError> {
+) -> Result<Idle, StateError> {
     let mut idle = Vec::new();
     if cx.view().drone(drone_id)?.is_none_or(|drone| drone.incarnation != incarnation) {
-        return Ok(Outcome::Idle(idle));
+        return Ok(Idle(idle));
     }
     for item in items {
         if let Some(due_in_ms) = apply_activity(cx, drone_id, incarnation, activity_id, item)? {
             idle.push((item.backend_id.clone(), due_in_ms));
         }
     }
-    Ok(Outcome::Idle(idle))
+    Ok(Idle(idle))
 }
 
 /// Records a backend's activity, and ends it if idle for too long. Otherwise returns the milliseconds left.

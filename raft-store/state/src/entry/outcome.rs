@@ -1,13 +1,13 @@
 use bincode::{Decode, Encode};
-use holdfast_keys::{Grant, KeyRefusal, RenewOutcome};
+use holdfast_keys::{KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 
-/// The result of applying one command. Idempotency records store it, so its encoding is a stored format.
+/// The encoded result of a command (`results.rs`). Peers send it and idempotency records store it, so its
+/// layout is a format.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     Done,
-    /// Whether this entry formed the cluster.
     Formed(bool),
     /// The key was free and is now held.
     Acquired(Holder),
@@ -25,14 +25,11 @@ pub enum Outcome {
     Updated(bool),
     /// One outcome per state report, in order. Empty if the drone has a newer session.
     Reported(Vec<ReportOutcome>),
-    /// The ids of idle backends, each with the milliseconds until its idle timeout.
     Idle(Vec<(String, u64)>),
     /// One outcome per command of a batch, in order.
     Batch(Vec<Outcome>),
-    /// The outcome of [`crate::log::Command::Drain`] and [`crate::log::Command::DeclareDroneLost`].
     Drained {
         updated: bool,
-        /// The number of the drone's backends that have not terminated.
         remaining: u64,
     },
     /// A program holds the key under this lease, which counts from the request.
@@ -51,19 +48,7 @@ pub enum Outcome {
         version: u64,
         kept_keys: u64,
     },
-    /// The verdict on a change to a key's files, and their record after the change.
     Files(Verdict, Box<FilesRecord>),
-}
-
-impl Outcome {
-    /// Returns the outcome for a key that a backend holds. `own_ttl_ms` is `None` for the default ttl.
-    pub fn held(holder: Holder, is_new: bool, own_ttl_ms: Option<u64>) -> Self {
-        match own_ttl_ms {
-            Some(ttl_ms) => Self::HeldFor { holder, is_new, ttl_ms },
-            None if is_new => Self::Acquired(holder),
-            None => Self::Found(holder),
-        }
-    }
 }
 
 /// The backend that holds a key.
@@ -281,15 +266,6 @@ impl From<KeyRefusal> for Refusal {
             KeyRefusal::Restored { wait_ms } => Self::Restored { wait_ms },
             KeyRefusal::ChecksumsDiffer { index } => Self::ChecksumsDiffer { index },
             KeyRefusal::Superseded { by } => Self::Superseded { by },
-        }
-    }
-}
-
-impl From<Result<Grant, KeyRefusal>> for Outcome {
-    fn from(result: Result<Grant, KeyRefusal>) -> Self {
-        match result {
-            Ok(Grant { token, lease }) => Self::Locked { token, lease },
-            Err(refusal) => Self::Refused(refusal.into()),
         }
     }
 }

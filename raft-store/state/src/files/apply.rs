@@ -10,22 +10,21 @@ use super::reads::FileReads;
 use super::reserve::reserve_key;
 use super::stores::{note_if_late, own_store, repeat_take_over};
 use super::writes::put_store;
-use crate::entry::{Context, Outcome};
-use holdfast_tables::StateError;
+use crate::entry::{Accepted, Changed, CommandResult, Context, FilesVerdict, Outcome, Stale};
 use holdfast_types::files::{ReplicaId, Verdict};
 
 pub(crate) fn apply_replicas(
     cx: &mut Context,
     command: &ReplicasCommand,
     on_change: OnChange,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Outcome> {
     let mut record = cx.view().copies()?;
     match command {
         // Ignore a `Reserve` inside `Confirmed`: it names no save, and would bypass the proposer's checks.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {
-            return Ok(Outcome::Updated(false));
+            return Ok(Accepted(false).into());
         }
         ReplicasCommand::Confirmed { copies: replicas, command } => {
             return apply_files(cx, command, replicas, on_change);
@@ -38,7 +37,7 @@ pub(crate) fn apply_replicas(
             if known.directories.get(member) == directory.as_ref()
                 || !cx.view().member_ids()?.members().contains(member)
             {
-                return Ok(Outcome::Updated(false));
+                return Ok(Changed(false).into());
             }
             known.directories.remove(member);
             known.directories.extend(directory.map(|directory| (*member, directory)));
@@ -49,7 +48,7 @@ pub(crate) fn apply_replicas(
         }
     }
     put_replicas(cx, &record);
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true).into())
 }
 
 /// Applies a files command. `replicas` are the replicas that have confirmed the save that it names.
@@ -58,40 +57,41 @@ pub(crate) fn apply_files(
     FilesCommand { store: url, epoch, action }: &FilesCommand,
     replicas: &[ReplicaId],
     on_change: OnChange,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Outcome> {
     let store = cx.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
-    match (action, store) {
-        (FilesAction::Own { awaited }, None) => own_store(cx, url, *epoch, awaited),
-        (FilesAction::Own { awaited }, Some(store)) => repeat_take_over(cx, url, store, awaited),
-        (FilesAction::Reserve { key }, _) => reserve_key(cx, url, key),
-        (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
+    Ok(match (action, store) {
+        (FilesAction::Own { awaited }, None) => own_store(cx, url, *epoch, awaited)?.into(),
+        (FilesAction::Own { awaited }, Some(store)) => repeat_take_over(cx, url, store, awaited)?.into(),
+        (FilesAction::Reserve { key }, _) => reserve_key(cx, url, key)?.into(),
+        (FilesAction::Listed { .. }, None) => Accepted(false).into(),
         (FilesAction::Listed { data_id }, Some(mut store)) => {
             if store.awaited.contains(data_id) {
                 note_if_late(cx, &mut store);
             }
             store.awaited.retain(|awaited| awaited != data_id);
             put_store(cx, url, &store);
-            Ok(Outcome::Updated(true))
+            Accepted(true).into()
         }
         (FilesAction::Change { key, .. } | FilesAction::Checkpoint { key, .. }, None) => {
-            Ok(Outcome::Files(Verdict::Changed, Box::new(cx.view().files(key)?.unwrap_or_default())))
+            FilesVerdict(Verdict::Changed, Box::new(cx.view().files(key)?.unwrap_or_default())).into()
         }
         (FilesAction::Change { key, drone, change }, Some(store)) => {
-            change_files(cx, (url, store), key, drone.as_ref(), change, replicas, on_change)
+            change_files(cx, (url, store), key, drone.as_ref(), change, replicas, on_change)?.into()
         }
         (FilesAction::Checkpoint { key, action }, Some(store)) => {
-            apply_checkpoint(cx, url, store, key, action, replicas, on_change)
+            apply_checkpoint(cx, url, store, key, action, replicas, on_change)?.into()
         }
         (FilesAction::Code { template, action }, Some(store)) => {
-            apply_code(cx, url, store, template, action, replicas, on_change)
+            apply_code(cx, url, store, template, action, replicas, on_change)?.into()
         }
-        (FilesAction::Code { .. }, None) => Ok(Outcome::Files(Verdict::Changed, Box::default())),
+        (FilesAction::Code { .. }, None) => FilesVerdict(Verdict::Changed, Box::default()).into(),
         (FilesAction::Move { key, from, head }, Some(store)) => {
-            move_files(cx, key, from, *head, (url, store), replicas)
+            move_files(cx, key, from, *head, (url, store), replicas)?.into()
         }
+        (FilesAction::Move { .. }, None) => Stale.into(),
         (FilesAction::Adopt { key, save, may_have_lost }, _) if is_built_in(cx, url) => {
-            adopt(cx, key, *save, *may_have_lost, replicas)
+            adopt(cx, key, *save, *may_have_lost, replicas)?.into()
         }
-        (FilesAction::Move { .. } | FilesAction::Adopt { .. }, _) => Ok(Outcome::Updated(false)),
-    }
+        (FilesAction::Adopt { .. }, _) => Accepted(false).into(),
+    })
 }

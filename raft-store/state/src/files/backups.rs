@@ -1,7 +1,7 @@
 //! Records the age and result of backups. Uses the wall clock, since cluster time stops in an outage.
 
 use super::limits::BACKUP_TARGETS_MAX;
-use crate::entry::{Context, Outcome};
+use crate::entry::{Changed, Context};
 use bincode::{Decode, Encode};
 use easy_ext::ext;
 use holdfast_tables::codec::OneVersion;
@@ -82,12 +82,12 @@ pub(crate) fn record_backup(
     target: &str,
     wall_ms: u64,
     change: &BackupChange,
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     let before = cx.view().backups()?;
     let mut record = before.clone();
     record.change(target, wall_ms, change);
     if record != before {
         cx.txn.put(Table::Meta, row_keys::BACKUPS.to_vec(), cx.encode(&record));
     }
-    Ok(Outcome::Updated(record != before))
+    Ok(Changed(record != before))
 }

@@ -10,7 +10,7 @@ use super::undo::{UndoReads, lasting_undo_point};
 use super::versions::update_versions;
 use super::writes::{bytes, put_files, put_store};
 use crate::backends::{BackendReads, DroneReads};
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{CommandResult, Context, FilesVerdict, Wakeup, full, wake};
 use holdfast_keys::{KeyChange, KeyHolder, KeyReads, record_event};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES;
@@ -30,39 +30,37 @@ pub(super) fn change_files(
     change: &FilesChange,
     replicas: &[ReplicaId],
     on_change: OnChange,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<FilesVerdict> {
     let stored = cx.view().files(key)?;
     // A key whose files were deleted may begin again in another store.
     let before = match stored.clone() {
         Some(record) if record.store == url => record,
         Some(record) if !record.is_deleted() => {
-            return Ok(Outcome::Files(Verdict::Fenced, Box::new(record)));
+            return Ok(FilesVerdict(Verdict::Fenced, Box::new(record)));
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
     // Refuse to reopen files that a failed start wrote: a new generation would prevent undoing that start.
     if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
-        return Ok(Outcome::Files(Verdict::Changed, Box::new(before)));
+        return Ok(FilesVerdict(Verdict::Changed, Box::new(before)));
     }
     let now = change_context(cx, &store, key, drone, &before)?;
     let mut record = before.clone();
     let verdict = record.change(change, &now);
     if record == before {
-        return Ok(Outcome::Files(verdict, Box::new(record)));
+        return Ok(FilesVerdict(verdict, Box::new(record)));
     }
     keep_undo_point(cx, key, &before, &mut record)?;
     update_checkpoints(cx, key, change, &before, &mut record)?;
     let unchanged = store.clone();
     if before.generation.epoch == 0 {
         if store.keys >= FILES_KEYS_MAX {
-            return Ok(Outcome::Refused(Refusal::Full(format!(
-                "the number of keys in a store ({FILES_KEYS_MAX})"
-            ))));
+            return Err(full(format!("the number of keys in a store ({FILES_KEYS_MAX})")));
         }
         store.keys += 1;
     }
     if is_built_in(cx, url) && !require_head(cx, key, change, &mut record, replicas)? {
-        return Ok(Outcome::Files(Verdict::Wait, Box::new(before)));
+        return Ok(FilesVerdict(Verdict::Wait, Box::new(before)));
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
@@ -86,7 +84,7 @@ pub(super) fn change_files(
         // Wake the starts that are waiting for the files.
         wake(cx, Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
     }
-    Ok(Outcome::Files(verdict, Box::new(record)))
+    Ok(FilesVerdict(verdict, Box::new(record)))
 }
 
 fn change_context(

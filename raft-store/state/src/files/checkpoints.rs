@@ -17,7 +17,7 @@ use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RESERVED_BY};
 use super::writes::put_files;
 use crate::backends::BackendReads;
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{CommandResult, Context, FilesVerdict, Refusal, Wakeup, wake};
 use crate::kept::{KeptReads, end_back_off};
 use crate::templates::TemplateReads;
 use holdfast_keys::acquisition_blocker;
@@ -28,12 +28,8 @@ use holdfast_types::files::{
     SaveFormat, SaveId, SaveKind, Verdict, is_unnamed,
 };
 
-fn refused(why: impl Into<String>) -> Result<Outcome, StateError> {
-    Ok(Outcome::Refused(Refusal::Checkpoint(why.into())))
-}
-
-fn being_replaced() -> Result<Outcome, StateError> {
-    Ok(Outcome::Refused(Refusal::Held { holder: RESERVED_BY.to_owned() }))
+fn refused(why: impl Into<String>) -> CommandResult<FilesVerdict> {
+    Err(Refusal::Checkpoint(why.into()).into())
 }
 
 /// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. It is dated
@@ -91,7 +87,7 @@ pub(super) fn apply_checkpoint(
     action: &CheckpointAction,
     replicas: &[ReplicaId],
     on_change: OnChange,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<FilesVerdict> {
     let stored = cx.view().files(key)?;
     let before = match (action, stored) {
         (CheckpointAction::Fork { parent, save, .. }, stored) => {
@@ -100,7 +96,7 @@ pub(super) fn apply_checkpoint(
             }
             let replace = FilesChange::Replace { parent: *parent, save: *save };
             match change_files(cx, (url, store.clone()), key, None, &replace, replicas, on_change)? {
-                Outcome::Files(Verdict::Done, record) if record.generation == save.id.generation => *record,
+                FilesVerdict(Verdict::Done, record) if record.generation == save.id.generation => *record,
                 other => return Ok(other),
             }
         }
@@ -112,15 +108,13 @@ pub(super) fn apply_checkpoint(
     let until_ms = cx.now_ms.saturating_add(RESTORE_PAUSE_MS);
     match action {
         CheckpointAction::Name(name) => {
-            if let Err(why) = name_head(&mut record, name, store.epoch) {
-                return refused(why);
-            }
+            name_head(&mut record, name, store.epoch).map_err(Refusal::Checkpoint)?
         }
         // Refuse during a restore, which may need a save's objects that garbage collection would delete.
         CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
             if paused_by.is_some() || is_reserved(cx, key)? =>
         {
-            return being_replaced();
+            return Err(Refusal::Held { holder: RESERVED_BY.to_owned() }.into());
         }
         CheckpointAction::KeepHead => {
             keep_head(&mut record, store.epoch, leader_wall_ms(cx)?, &exempt_saves(cx, key)?)
@@ -131,15 +125,15 @@ pub(super) fn apply_checkpoint(
             }
         }
         CheckpointAction::Pause => {
-            if let Some(refusal) = acquisition_blocker(cx)?.map(Refusal::from) {
-                return Ok(Outcome::Refused(refusal));
+            if let Some(refusal) = acquisition_blocker(cx)? {
+                return Err(refusal.into());
             }
             record.checkpoints.pause = Some(Pause { token: cx.at.index, until_ms });
         }
         CheckpointAction::RenewPause(token) if paused_by == Some(*token) => {
             record.checkpoints.pause = Some(Pause { token: *token, until_ms });
         }
-        CheckpointAction::RenewPause(_) => return Ok(Outcome::Refused(Refusal::NotHolder)),
+        CheckpointAction::RenewPause(_) => return Err(Refusal::NotHolder.into()),
         CheckpointAction::EndPause(token) => {
             if record.checkpoints.pause.take_if(|pause| pause.token == *token).is_some() {
                 wake(cx, Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
@@ -151,10 +145,8 @@ pub(super) fn apply_checkpoint(
         }
         CheckpointAction::GiveTo(template) => {
             let view = cx.view();
-            if let Some(name) = template
-                && view.template_in(&key.namespace, name)?.is_none()
-            {
-                return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.clone())));
+            if let Some(name) = template {
+                view.usable_template(&key.namespace, name)?;
             }
             // Refuse while a backend starts, since it would claim the files for its own template again.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
@@ -172,7 +164,7 @@ pub(super) fn apply_checkpoint(
     if record != before {
         put_files(cx, key, Some(&before), &record);
     }
-    Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+    Ok(FilesVerdict(Verdict::Done, Box::new(record)))
 }
 
 /// Schedules a drone to garbage-collect saves that are no longer checkpoints, except in the built-in store.

@@ -17,7 +17,7 @@ use super::reads::FileReads;
 use super::records::FilesStoreRecord;
 use super::writes::put_files;
 use crate::backends::BackendRecord;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{CommandResult, Context, FilesVerdict, Refusal, full};
 use crate::templates::Template;
 use holdfast_tables::{StateError, Table, count_down, row_keys};
 use holdfast_types::BackendStatus;
@@ -33,20 +33,21 @@ pub(super) fn apply_code(
     action: &CodeAction,
     replicas: &[ReplicaId],
     on_change: OnChange,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<FilesVerdict> {
     let key = code_key(template);
     let mut stored = cx.view().files(&key)?;
     let mut record = stored.clone().unwrap_or_default();
     if record.store != url {
         if *action != CodeAction::Begin || record.has_content() || !record.checkpoints.saves.is_empty() {
-            return Ok(Outcome::Files(Verdict::Fenced, Box::new(record)));
+            return Ok(FilesVerdict(Verdict::Fenced, Box::new(record)));
         }
         record = FilesRecord { store: url.to_owned(), format: SaveFormat::V2, ..FilesRecord::default() };
     }
     match *action {
         CodeAction::Begin if record.checkpoints.saves.len() >= CODE_SAVES_MAX => {
-            let what = format!("the number of versions of a template's code in use ({CODE_SAVES_MAX})");
-            return Ok(Outcome::Refused(Refusal::Full(what)));
+            return Err(full(format!(
+                "the number of versions of a template's code in use ({CODE_SAVES_MAX})"
+            )));
         }
         CodeAction::Begin => record.checkpoints.pause = Some(pause_for(cx, cx.at.index, CODE_UPLOAD_MS)),
         // A retried commit must not pin the save again, because its deletion may have begun.
@@ -55,7 +56,7 @@ pub(super) fn apply_code(
         CodeAction::Commit(save) => {
             let replace = FilesChange::Replace { parent: record.head_id(), save };
             match change_files(cx, (url, store), &key, None, &replace, replicas, on_change)? {
-                Outcome::Files(Verdict::Done, replaced) => record = *replaced,
+                FilesVerdict(Verdict::Done, replaced) => record = *replaced,
                 other => return Ok(other),
             }
             stored = Some(record.clone());
@@ -70,7 +71,7 @@ pub(super) fn apply_code(
     } else if stored.as_ref() != Some(&record) {
         put_files(cx, &key, stored.as_ref(), &record);
     }
-    Ok(Outcome::Files(Verdict::Done, Box::new(record)))
+    Ok(FilesVerdict(Verdict::Done, Box::new(record)))
 }
 
 fn pause_for(cx: &Context, token: u64, for_ms: u64) -> Pause {
@@ -92,14 +93,10 @@ fn release_code(cx: &mut Context, template: &str, record: &mut FilesRecord) -> R
 }
 
 /// Refuses a new version whose code is not pinned for this template.
-pub(crate) fn check_code(
-    cx: &Context,
-    name: &str,
-    template: &Template,
-) -> Result<Option<Refusal>, StateError> {
-    let Some(code) = template.launch.code() else { return Ok(None) };
+pub(crate) fn check_code(cx: &Context, name: &str, template: &Template) -> CommandResult<()> {
+    let Some(code) = template.launch.code() else { return Ok(()) };
     let is_pinned = cx.view().code(name, code.save.id)?.as_ref() == Some(code);
-    Ok((!is_pinned).then_some(Refusal::NoSuchCode(code.save.id)))
+    if is_pinned { Ok(()) } else { Err(Refusal::NoSuchCode(code.save.id).into()) }
 }
 
 /// Cancels any upload of code for a template that is being deleted, so the code can be deleted without delay.

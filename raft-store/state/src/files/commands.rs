@@ -78,7 +78,7 @@ pub enum FilesAction {
     },
 }
 
-/// A step in uploading or deleting code. The outcome is as for [`FilesAction::Change`], or a refusal.
+/// A step in uploading or deleting code. The result is a [`crate::entry::FilesVerdict`], or a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum CodeAction {
     /// Begins an upload, whose token is the index of this entry. It fences any earlier upload or deletion.
@@ -89,7 +89,7 @@ pub enum CodeAction {
     Release,
 }
 
-/// A change to a key's checkpoints. The outcome is as for [`FilesAction::Change`], or a refusal.
+/// A change to a key's checkpoints. The result is a [`crate::entry::FilesVerdict`], or a refusal.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CheckpointAction {
     /// Gives the key's latest save this name.

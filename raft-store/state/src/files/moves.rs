@@ -6,7 +6,7 @@ use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RequiredSave};
 use super::undo::lasting_undo_point;
 use super::writes::{bytes, put_files, put_store};
-use crate::entry::{Context, Outcome};
+use crate::entry::{Accepted, Context, FilesVerdict};
 use holdfast_keys::KeyReads;
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UNSAVED_MOVES;
@@ -21,11 +21,11 @@ pub(super) fn move_files(
     head: Option<Save>,
     (url, mut store): (&str, FilesStoreRecord),
     replicas: &[ReplicaId],
-) -> Result<Outcome, StateError> {
+) -> Result<FilesVerdict, StateError> {
     let stored = cx.view().files(key)?;
     let before =
         stored.clone().unwrap_or_else(|| FilesRecord { store: from.to_owned(), ..FilesRecord::default() });
-    let respond = |verdict, record| Ok(Outcome::Files(verdict, Box::new(record)));
+    let respond = |verdict, record| Ok(FilesVerdict(verdict, Box::new(record)));
     if before.store == url {
         return respond(Verdict::Done, before);
     }
@@ -82,21 +82,21 @@ pub(super) fn adopt(
     save: Option<Save>,
     may_have_lost: bool,
     replicas: &[ReplicaId],
-) -> Result<Outcome, StateError> {
+) -> Result<Accepted, StateError> {
     if cx.view().owned_files_store(CLUSTER_STORE)?.is_some() || !is_confirmed(cx, save, replicas)? {
-        return Ok(Outcome::Updated(false));
+        return Ok(Accepted(false));
     }
     let stored = cx.view().files(key)?;
     if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
         // Keep the key's saves here although its record names another store. The record comes from a backup,
         // and the key may have moved back since.
-        return Ok(Outcome::Updated(true));
+        return Ok(Accepted(true));
     }
     let earlier = cx.view().required_save(key)?.unwrap_or_default();
     let save = [save, earlier.save].into_iter().flatten().max_by_key(|save| save.id);
     if let Some(stored) = stored.filter(|record| record.head_id() > save.map(|save| save.id)) {
         if !may_have_lost {
-            return Ok(Outcome::Updated(false));
+            return Ok(Accepted(false));
         }
         let record = FilesRecord { head: save, is_damaged: false, ..stored.clone() };
         if let Some(mut store) = cx.view().files_store(CLUSTER_STORE)? {
@@ -107,5 +107,5 @@ pub(super) fn adopt(
     }
     let may_have_lost = may_have_lost || earlier.may_have_lost;
     require_save(cx, key, RequiredSave { save, may_have_lost, ..RequiredSave::default() })?;
-    Ok(Outcome::Updated(true))
+    Ok(Accepted(true))
 }

@@ -2,9 +2,9 @@
 
 use super::reads::FileReads;
 use super::records::RESERVED_BY;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{CommandResult, Context, Refusal};
 use crate::kept::{KeptReads, kept_key_started};
-use holdfast_keys::{KeyHolder, KeyReads, acquisition_blocker, hold};
+use holdfast_keys::{Grant, KeyHolder, KeyReads, acquisition_blocker, hold};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
@@ -19,7 +19,7 @@ fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, S
 }
 
 /// Locks a key so that an operator can replace its files. An always-running key must be suspended or paused.
-pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Result<Outcome, StateError> {
+pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> CommandResult<Grant> {
     let mut held = cx.view().key(&key.namespace, &key.name)?;
     let rules = cx.view().key_rules(&key.namespace, &key.name)?;
     let holder = match held.take_if(|held| held.expires_at_ms > cx.now_ms).map(|held| held.holder) {
@@ -27,15 +27,16 @@ pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Resul
         None if rules.is_suspended || yields_to_restore(cx, url, key)? => None,
         None => rules.keep.map(|keep| format!("template {}", keep.template)),
     };
-    if let Some(refusal) =
-        holder.map(|holder| Refusal::Held { holder }).or(acquisition_blocker(cx)?.map(Refusal::from))
-    {
-        return Ok(Outcome::Refused(refusal));
+    if let Some(holder) = holder {
+        return Err(Refusal::Held { holder }.into());
+    }
+    if let Some(refusal) = acquisition_blocker(cx)? {
+        return Err(refusal.into());
     }
     let lease = cx.cluster()?.lease;
     let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
     let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
     // Take a kept key off the start queue, so that resuming it does not make it due before the lock ends.
     kept_key_started(cx, key, 0)?;
-    Ok(Outcome::Locked { token, lease })
+    Ok(Grant { token, lease })
 }

@@ -5,7 +5,7 @@ use super::reads::FileReads;
 use super::records::FilesStoreRecord;
 use super::writes::put_store;
 use crate::backends::DroneRecord;
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Accepted, CommandResult, Context, full};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_LATE_HOMES;
 use std::collections::BTreeSet;
@@ -23,16 +23,14 @@ pub(super) fn own_store(
     url: &str,
     epoch: u64,
     awaited: &[String],
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Accepted> {
     let earlier = cx.view().files_store(url)?;
     if earlier.is_none() && cx.view().files_stores()?.len() >= FILES_STORES_MAX {
-        return Ok(Outcome::Refused(Refusal::Full(format!(
-            "the number of stores for files ({FILES_STORES_MAX})"
-        ))));
+        return Err(full(format!("the number of stores for files ({FILES_STORES_MAX})")));
     }
     let earlier = earlier.unwrap_or_default();
     if epoch <= earlier.epoch {
-        return Ok(Outcome::Updated(false));
+        return Ok(Accepted(false));
     }
     let cluster = cx.cluster()?;
     let store = FilesStoreRecord {
@@ -43,7 +41,7 @@ pub(super) fn own_store(
         ..earlier
     };
     put_store(cx, url, &store);
-    Ok(Outcome::Updated(true))
+    Ok(Accepted(true))
 }
 
 pub(super) fn note_if_late(cx: &Context, store: &mut FilesStoreRecord) {
@@ -58,9 +56,9 @@ pub(super) fn repeat_take_over(
     url: &str,
     mut store: FilesStoreRecord,
     awaited: &[String],
-) -> Result<Outcome, StateError> {
+) -> Result<Accepted, StateError> {
     if cx.format_level < FORMAT_LEVEL_LATE_HOMES || awaited.is_empty() {
-        return Ok(Outcome::Updated(false));
+        return Ok(Accepted(false));
     }
     note_if_late(cx, &mut store);
     let named: BTreeSet<&String> = awaited.iter().take(FILES_AWAITED_MAX).collect();
@@ -70,7 +68,7 @@ pub(super) fn repeat_take_over(
     store.awaited = named.into_iter().cloned().collect();
     store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     put_store(cx, url, &store);
-    Ok(Outcome::Updated(true))
+    Ok(Accepted(true))
 }
 
 /// Stops waiting for a drone to upload the unsaved files that it had from before the store was taken over.

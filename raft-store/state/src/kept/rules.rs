@@ -9,7 +9,7 @@ use super::records::{Due, Keep, KeyRules, StartQueue};
 use crate::backends::{
     BackendReads, BackendRecord, START_FAILS_MS, back_off_ms, backend_changed, cancel_idle_end, put_backend,
 };
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Changed, CommandResult, Context, Wakeup, full, wake};
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
@@ -21,26 +21,32 @@ pub(crate) fn is_kept(cx: &Context, key: &KeyConfig) -> Result<bool, StateError>
     Ok(cx.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
 }
 
-/// Applies `change` to a key's rules, and updates the start queue and the counts.
+/// Refuses an operator's first rule for a key once [`KEY_RULES_MAX`] keys have one.
+pub(crate) fn check_room_for_rule(cx: &Context, namespace: &str, name: &str) -> CommandResult<()> {
+    let is_first = !cx.view().key_rules(namespace, name)?.is_by_operator();
+    if is_first && cx.view().template_counts()?.key_rules >= KEY_RULES_MAX {
+        return Err(full(format!("the number of kept and suspended keys ({KEY_RULES_MAX})")));
+    }
+    Ok(())
+}
+
+/// Applies `change` to a key's rules, and updates the start queue and the counts. A caller that adds an
+/// operator's rule must have passed [`check_room_for_rule`].
 pub(crate) fn change_rules(
     cx: &mut Context,
     namespace: &str,
     name: &str,
     change: impl FnOnce(&mut KeyRules),
-) -> Result<Outcome, StateError> {
+) -> Result<Changed, StateError> {
     let old = cx.view().key_rules(namespace, name)?;
     let mut new = old.clone();
     change(&mut new);
     if new == old {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     let row = row_keys::pair(namespace, name);
     let mut counts = cx.view().template_counts()?;
     if new.is_by_operator() && !old.is_by_operator() {
-        if counts.key_rules >= KEY_RULES_MAX {
-            let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
-            return Ok(Outcome::Refused(Refusal::Full(what)));
-        }
         counts.key_rules += 1;
     } else if old.is_by_operator() && !new.is_by_operator() {
         count_down(&mut counts.key_rules, "rules of keys")?;
@@ -73,17 +79,16 @@ pub(crate) fn change_rules(
         cx.txn.put(Table::KeyRules, row, cx.encode(&new));
     }
     put_counts(cx, &counts);
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
 /// Makes the leader start `key` from `template` whenever it is free. Any current holder is unaffected.
-pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
-    if cx.view().template_in(&key.namespace, template)?.is_none() {
-        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
-    }
+pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> CommandResult<Changed> {
+    cx.view().usable_template(&key.namespace, template)?;
+    check_room_for_rule(cx, &key.namespace, &key.name)?;
     let held = cx.view().key(&key.namespace, &key.name)?;
     let due = held.is_none().then(Due::default);
-    let outcome = change_rules(cx, &key.namespace, &key.name, |rules| {
+    let Changed(has_changed) = change_rules(cx, &key.namespace, &key.name, |rules| {
         rules.is_by_alarm = false;
         rules.keep.take_if(|keep| keep.template != template || keep.tag != key.tag);
         rules.keep.get_or_insert_with(|| Keep {
@@ -93,7 +98,7 @@ pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Res
             ..Keep::default()
         });
     })?;
-    if outcome == Outcome::Updated(true)
+    if has_changed
         && let Some(id) = held.as_ref().and_then(KeyRecord::backend_id)
         && let mut backend = cx.view().known_backend(id)?
         && backend.template_name() == Some(template)
@@ -104,10 +109,10 @@ pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Res
         put_backend(cx, id, &mut backend);
         backend_changed(cx, id);
     }
-    Ok(outcome)
+    Ok(Changed(has_changed))
 }
 
-pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Outcome, StateError> {
+pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Changed, StateError> {
     if cx.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
         // Wake the programs that are waiting to lock the key.
         wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
@@ -122,7 +127,7 @@ pub(crate) fn suspend(
     name: &str,
     held: Option<&KeyRecord>,
     is_suspended: bool,
-) -> Result<Option<Outcome>, StateError> {
+) -> CommandResult<Option<Changed>> {
     let may_have_urls = match held.map(KeyRecord::backend_id) {
         Some(Some(id)) => cx.view().known_backend(id)?.template.is_some(),
         Some(None) => false,
@@ -132,7 +137,10 @@ pub(crate) fn suspend(
     if !may_have_urls && cx.view().key_rules(namespace, name)? == KeyRules::default() {
         return Ok(None);
     }
-    change_rules(cx, namespace, name, |rules| rules.is_suspended = is_suspended).map(Some)
+    if is_suspended {
+        check_room_for_rule(cx, namespace, name)?;
+    }
+    Ok(Some(change_rules(cx, namespace, name, |rules| rules.is_suspended = is_suspended)?))
 }
 
 /// Ends a free key's restart back-off, if it is kept running with this template.
@@ -160,7 +168,7 @@ pub(crate) fn await_next_version(
             keep.due = keep.due.map(|due| Due { version, at_ms: due.at_ms.min(now_ms) });
         }
     };
-    Ok(change_rules(cx, &key.namespace, &key.name, defer)? == Outcome::Updated(true))
+    change_rules(cx, &key.namespace, &key.name, defer).map(|Changed(has_changed)| has_changed)
 }
 
 pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {

@@ -8,12 +8,12 @@ use crate::access::{remember_deletion, revoke_key_tokens};
 use crate::alarms::{AlarmReads, cancel_unsaved_alarm, replace_alarm};
 use crate::backends::terminate;
 use crate::certificates::{reschedule_tls_name, retry_tls_name};
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Changed, CommandResult, Context, Refusal, catch_refusal, full};
 use crate::hosts::{HostReads, HostRecord};
-use crate::kept::{KEY_RULES_MAX, KeptReads, change_rules, drop_keep};
+use crate::kept::{change_rules, check_room_for_rule, drop_keep};
 use crate::templates::TemplateReads;
 use holdfast_keys::{KeyHolder, KeyReads};
-use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_tables::{Table, row_keys};
 use holdfast_types::{TerminationKind, TerminationReason};
 
 /// The row key in `settings_bytes` of the total over all namespaces.
@@ -29,10 +29,7 @@ fn excess(settings: &KeySettings) -> Option<Refusal> {
     Some(Refusal::TooMuchForKey(format!("{max} {what}, and this would make {wanted}")))
 }
 
-pub(crate) fn apply_key_settings(
-    cx: &mut Context,
-    command: &KeySettingsCommand,
-) -> Result<Outcome, StateError> {
+pub(crate) fn apply_key_settings(cx: &mut Context, command: &KeySettingsCommand) -> CommandResult<Changed> {
     match command {
         KeySettingsCommand::ChangeEnv { namespace, name, changes } => {
             change_settings(cx, namespace, name, |settings| {
@@ -60,15 +57,15 @@ fn change_settings(
     namespace: &str,
     name: &str,
     change: impl FnOnce(&mut KeySettings),
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     let old = cx.view().key_settings(namespace, name)?;
     let mut new = old.clone();
     change(&mut new);
     if new == old {
-        return Ok(Outcome::Updated(false));
+        return Ok(Changed(false));
     }
     if let Some(refusal) = excess(&new) {
-        return Ok(Outcome::Refused(refusal));
+        return Err(refusal.into());
     }
     let row = row_keys::pair(namespace, name);
     let quotas = [
@@ -80,8 +77,7 @@ fn change_settings(
         let others = cx.view().settings_bytes(&sum_row)?.saturating_sub(old.quota_bytes(row.len()));
         let sum = others + new.quota_bytes(row.len());
         if sum > max {
-            let what = format!("the size of {whose} variables and host names ({} MiB)", max >> 20);
-            return Ok(Outcome::Refused(Refusal::Full(what)));
+            return Err(full(format!("the size of {whose} variables and host names ({} MiB)", max >> 20)));
         }
         sums.push((sum_row, sum));
     }
@@ -100,25 +96,21 @@ fn change_settings(
     } else {
         cx.txn.put(Table::KeySettings, row, cx.encode(&new));
     }
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }
 
-fn add_host(cx: &mut Context, host: &str, record: &HostRecord) -> Result<Outcome, StateError> {
+fn add_host(cx: &mut Context, host: &str, record: &HostRecord) -> CommandResult<Changed> {
     let HostRecord { key, template, .. } = record;
-    if cx.view().template_in(&key.namespace, template)?.is_none() {
-        return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.clone())));
-    }
+    cx.view().usable_template(&key.namespace, template)?;
     let known = cx.view().host(host)?;
     if known.as_ref().is_some_and(|it| it.key.namespace != key.namespace || it.key.name != key.name) {
-        return Ok(Outcome::Refused(Refusal::HostTaken(host.to_owned())));
+        return Err(Refusal::HostTaken(host.to_owned()).into());
     }
     let add = |settings: &mut KeySettings| _ = settings.hosts.insert(host.to_owned());
-    if let refused @ Outcome::Refused(_) = change_settings(cx, &key.namespace, &key.name, add)? {
-        return Ok(refused);
-    }
+    change_settings(cx, &key.namespace, &key.name, add)?;
     cx.txn.put(Table::Hosts, host.as_bytes().to_vec(), cx.encode(record));
     retry_tls_name(cx, host)?;
-    Ok(Outcome::Updated(known.as_ref() != Some(record)))
+    Ok(Changed(known.as_ref() != Some(record)))
 }
 
 fn delete_key_and_starts(
@@ -126,26 +118,23 @@ fn delete_key_and_starts(
     namespace: &str,
     name: &str,
     is_last: bool,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     let held = cx.view().key(namespace, name)?.filter(|held| held.expires_at_ms > cx.now_ms);
     let backend_id = match held.map(|held| held.holder) {
         Some(KeyHolder::Program { name, .. }) => {
-            return Ok(Outcome::Refused(Refusal::Held { holder: name }));
+            return Err(Refusal::Held { holder: name }.into());
         }
         Some(KeyHolder::Backend { id, .. }) => Some(id),
         None => None,
     };
     // Check the limit on suspended keys now, because a command must not be refused after it has written.
-    let needs_rule = !is_last && !cx.view().key_rules(namespace, name)?.is_by_operator();
-    if needs_rule && cx.view().template_counts()?.key_rules >= KEY_RULES_MAX {
-        let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
-        return Ok(Outcome::Refused(Refusal::Full(what)));
+    if !is_last {
+        check_room_for_rule(cx, namespace, name)?;
     }
-    if let refused @ Outcome::Refused(_) = revoke_key_tokens(cx, namespace, name, None, None, true)? {
-        return Ok(refused);
-    }
+    revoke_key_tokens(cx, namespace, name, None, None, true)?;
     remember_deletion(cx, namespace, name)?;
-    change_settings(cx, namespace, name, |settings| *settings = KeySettings::default())?;
+    // The writes have begun, so no later step may refuse the command.
+    _ = catch_refusal(change_settings(cx, namespace, name, |settings| *settings = KeySettings::default()))?;
     cancel_unsaved_alarm(cx, namespace, name, |_| true)?;
     if cx.view().stored_alarm(namespace, name)?.is_some() {
         replace_alarm(cx, namespace, name, None)?;
@@ -157,7 +146,7 @@ fn delete_key_and_starts(
         cx.txn.delete(Table::FailedStarts, row_keys::pair(namespace, name));
     }
     if let Some(id) = backend_id {
-        terminate(cx, &id, TerminationKind::Hard, TerminationReason::External)?;
+        _ = catch_refusal(terminate(cx, &id, TerminationKind::Hard, TerminationReason::External))?;
     }
-    Ok(Outcome::Updated(true))
+    Ok(Changed(true))
 }

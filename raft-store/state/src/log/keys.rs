@@ -2,13 +2,13 @@
 
 use crate::drones::BATCH_ITEMS_MAX;
 use crate::entry::{
-    Context, IDEMPOTENCY_RECORDS_MAX, IdempotencyReads, Outcome, Refusal, forget_response, record_name,
-    remember_response,
+    Changed, CommandResult, Context, IDEMPOTENCY_RECORDS_MAX, IdempotencyReads, Outcome, Refusal, Stale,
+    WasHeld, forget_response, full, record_name, remember_response,
 };
 use crate::kept::suspend;
 use holdfast_keys::{
-    KeyReads, Lock, LockClient, RenewMode, RenewRound, RenewStep, Renewer, Withdrawal, claim_lock,
-    mark_managed, renew_keys, renew_round, set_allow_renew, withdraw,
+    Grant, KeyReads, Lock, LockClient, RenewMode, RenewOutcome, RenewRound, RenewStep, Renewer, Withdrawal,
+    claim_lock, mark_managed, renew_keys, renew_round, set_allow_renew, withdraw,
 };
 use holdfast_tables::StateError;
 
@@ -18,16 +18,11 @@ fn tombstone(claim: u128) -> String {
     format!("claim {claim:x}")
 }
 
-pub(super) fn apply_claim(
-    cx: &mut Context,
-    lock: &Lock,
-    id: u128,
-    attempt: u64,
-) -> Result<Outcome, StateError> {
+pub(super) fn apply_claim(cx: &mut Context, lock: &Lock, id: u128, attempt: u64) -> CommandResult<Grant> {
     if cx.progress.idempotency_records > 0 && cx.view().idempotency(&tombstone(id))?.is_some() {
-        return Ok(Outcome::Refused(Refusal::NotHolder));
+        return Err(Refusal::NotHolder.into());
     }
-    claim_lock(cx, lock, id, attempt).map(Outcome::from)
+    Ok(claim_lock(cx, lock, id, attempt)??)
 }
 
 pub(super) fn apply_managed_claim(
@@ -35,14 +30,12 @@ pub(super) fn apply_managed_claim(
     lock: &Lock,
     id: u128,
     attempt: u64,
-) -> Result<Outcome, StateError> {
-    let outcome = apply_claim(cx, lock, id, attempt)?;
+) -> CommandResult<Grant> {
+    let grant = apply_claim(cx, lock, id, attempt)?;
     // Mark the lock as released by its own program (managed) on a retry too, since the first attempt may
     // predate the format level that records this.
-    if matches!(outcome, Outcome::Locked { .. }) {
-        mark_managed(cx, &lock.key)?;
-    }
-    Ok(outcome)
+    mark_managed(cx, &lock.key)?;
+    Ok(grant)
 }
 
 pub(super) fn apply_withdrawal(
@@ -50,7 +43,7 @@ pub(super) fn apply_withdrawal(
     namespace: &str,
     name: &str,
     what: &Withdrawal,
-) -> Result<Outcome, StateError> {
+) -> Result<WasHeld, StateError> {
     let is_freed = withdraw(cx, namespace, name, what)?;
     match what {
         // Forget the recorded grant, so that a retry acquires the key again instead of being refused.
@@ -63,32 +56,32 @@ pub(super) fn apply_withdrawal(
         }
         _ => {}
     }
-    Ok(Outcome::Updated(is_freed))
+    Ok(WasHeld(is_freed))
 }
 
 pub(super) fn apply_round(
     cx: &mut Context,
     renewer: Renewer,
     round: &RenewRound,
-) -> Result<Outcome, StateError> {
-    Ok(renew_round(cx, renewer, round)?.map_or(Outcome::Updated(false), |all| Outcome::Renewed(vec![all])))
+) -> Result<Result<Vec<RenewOutcome>, Stale>, StateError> {
+    Ok(renew_round(cx, renewer, round)?.map(|all| vec![all]).ok_or(Stale))
 }
 
 pub(super) fn renew_locks(
     cx: &mut Context,
     client: &LockClient,
     steps: &[RenewStep],
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Vec<Outcome>> {
     if steps.iter().map(RenewStep::items).sum::<usize>() > BATCH_ITEMS_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
+        return Err(full("the number of items in one entry"));
     }
     let outcomes = steps.iter().map(|step| match step {
-        RenewStep::Round(round) => apply_round(cx, client.into(), round),
+        RenewStep::Round(round) => apply_round(cx, client.into(), round).map(Outcome::from),
         RenewStep::ByName(keys) => {
-            renew_keys(cx, client.into(), keys, RenewMode::JoinRounds).map(Outcome::Renewed)
+            renew_keys(cx, client.into(), keys, RenewMode::JoinRounds).map(Outcome::from)
         }
     });
-    Ok(Outcome::Batch(outcomes.collect::<Result<_, _>>()?))
+    Ok(outcomes.collect::<Result<_, StateError>>()?)
 }
 
 /// Allows or prevents a key's renewal. Also resumes or suspends its starts, even if the key is free.
@@ -97,13 +90,10 @@ pub(super) fn apply_allow_renew(
     namespace: &str,
     name: &str,
     allow: bool,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Changed> {
     let held = cx.view().key(namespace, name)?;
     let suspension = suspend(cx, namespace, name, held.as_ref(), !allow)?;
-    let key = match held {
-        Some(key) if !matches!(suspension, Some(Outcome::Refused(_))) => key,
-        _ => return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey))),
-    };
+    let Some(key) = held else { return suspension.ok_or(Refusal::NoSuchKey.into()) };
     let is_change = set_allow_renew(cx, namespace, name, key, allow)?;
-    Ok(Outcome::Updated(is_change || suspension == Some(Outcome::Updated(true))))
+    Ok(Changed(is_change || matches!(suspension, Some(Changed(true)))))
 }

@@ -10,7 +10,7 @@
 
 use super::command::Command;
 use crate::drones::{FromDrone, Renew};
-use crate::entry::Outcome;
+use crate::entry::{Outcome, Stale, UnexpectedOutcome};
 use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
@@ -139,22 +139,22 @@ impl<Owner> RenewalPlan<Owner> {
     }
 
     /// Records the outcomes of the proposed commands. Fails with any outcome that does not fit its command.
-    pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), Box<Outcome>> {
+    pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), UnexpectedOutcome> {
         if outcomes.len() != self.parts.len() {
-            return Err(Box::new(Outcome::Batch(outcomes)));
+            return Err(UnexpectedOutcome(Box::new(outcomes.into())));
         }
         let mut refused = Vec::new();
         for (Part { round, positions }, outcome) in std::mem::take(&mut self.parts).into_iter().zip(outcomes)
         {
-            match (round, outcome) {
-                (Some(_), Outcome::Updated(false)) => refused.extend(positions),
-                (Some(_), Outcome::Renewed(all)) if all.len() == 1 => {
+            match (round, outcome.reply::<Result<Vec<RenewOutcome>, Stale>>()?) {
+                (Some(_), Err(Stale)) => refused.extend(positions),
+                (Some(_), Ok(all)) if all.len() == 1 => {
                     positions.into_iter().for_each(|at| self.outcomes[at] = all[0]);
                 }
-                (None, Outcome::Renewed(each)) if each.len() == positions.len() => {
+                (None, Ok(each)) if each.len() == positions.len() => {
                     positions.into_iter().zip(each).for_each(|(at, outcome)| self.outcomes[at] = outcome);
                 }
-                (_, other) => return Err(Box::new(other)),
+                (_, other) => return Err(UnexpectedOutcome(Box::new(other.into()))),
             }
         }
         self.name(keys, refused);

@@ -4,7 +4,7 @@ use super::command::{Command, Sweep};
 use crate::access::{sweep_access_tokens, sweep_key_revocations};
 use crate::backends::{BackendReads, backfill, forget_supplied_ids};
 use crate::drones::{DRONE_KEEP_MS, sweep_drones, sweep_terminated};
-use crate::entry::{Context, Outcome, SWEEP_RECORDS_MAX, sweep_idempotency};
+use crate::entry::{Context, SWEEP_RECORDS_MAX, sweep_idempotency};
 use easy_ext::ext;
 use holdfast_keys::{KeyReads, SWEEP_KEYS_MAX, sweep};
 use holdfast_tables::{ReadState, StateError, Table, View};
@@ -43,7 +43,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-pub(super) fn apply_sweep(cx: &mut Context, due: &Sweep) -> Result<Outcome, StateError> {
+pub(super) fn apply_sweep(cx: &mut Context, due: &Sweep) -> Result<(), StateError> {
     sweep(cx, &due.keys)?;
     if due.records {
         sweep_terminated(cx)?;
@@ -56,5 +56,5 @@ pub(super) fn apply_sweep(cx: &mut Context, due: &Sweep) -> Result<Outcome, Stat
             backfill(cx, Some(&id))?;
         }
     }
-    Ok(Outcome::Done)
+    Ok(())
 }

@@ -8,7 +8,7 @@ mod rules;
 
 pub use commands::{Join, MachineCommand};
 pub use limits::*;
-pub use reads::{Admission, MachineReads};
+pub use reads::MachineReads;
 pub use records::{JoinTokenRecord, MachineRecord};
 
 pub(crate) use rules::apply_machine;

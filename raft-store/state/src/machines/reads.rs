@@ -4,19 +4,10 @@ use super::commands::Join;
 use super::limits::{JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
 use super::records::{JoinTokenRecord, MachineRecord};
 use crate::access::{ACCESS_TOKENS_MAX, AccessReads};
-use crate::entry::Refusal;
+use crate::entry::{CommandResult, Refusal};
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Admission {
-    /// The machine to record, and the updated join token.
-    New(MachineRecord, JoinTokenRecord),
-    /// The machine has joined already.
-    Repeated,
-    Refused(Refusal),
-}
 
 #[ext(MachineReads)]
 pub impl<R: ReadState> View<R> {
@@ -41,11 +32,10 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Decides whether a machine may join. Used both before the proposal and when it is applied.
-    fn admission(&self, join: &Join, now_ms: u64) -> Result<Admission, StateError> {
-        let refused = |why: String| Ok(Admission::Refused(Refusal::NotAdmitted(why)));
-        let Some(mut token) = self.join_token(&join.join_token, now_ms)? else {
-            return Ok(Admission::Refused(Refusal::JoinTokenUnknown));
-        };
+    /// Returns the machine to record and the updated join token, or `None` if the machine has joined already.
+    fn admission(&self, join: &Join, now_ms: u64) -> CommandResult<Option<(MachineRecord, JoinTokenRecord)>> {
+        let refused = |why: String| Err(Refusal::NotAdmitted(why).into());
+        let mut token = self.join_token(&join.join_token, now_ms)?.ok_or(Refusal::JoinTokenUnknown)?;
         if !join.roles.is_subset(&token.roles) {
             let allowed = roles_text(&token.roles);
             let asked = roles_text(&join.roles);
@@ -53,7 +43,7 @@ pub impl<R: ReadState> View<R> {
         }
         if let Some(known) = self.machine(&join.digest)? {
             if (&known.name, &known.address, &known.roles) == (&join.name, &join.address, &join.roles) {
-                return Ok(Admission::Repeated);
+                return Ok(None);
             }
             let MachineRecord { name, address, roles, .. } = known;
             return refused(format!(
@@ -108,6 +98,6 @@ pub impl<R: ReadState> View<R> {
         if machines.len() >= machines_max || tokens.len() + ProgramToken::ALL.len() > ACCESS_TOKENS_MAX {
             return refused("the cluster has too many machines or access tokens; remove some".to_owned());
         }
-        Ok(Admission::New(machine, token))
+        Ok(Some((machine, token)))
     }
 }

@@ -1,6 +1,6 @@
 use bincode::{Decode, Encode};
 
-/// A Plane proxy's step in obtaining its certificate. The outcome says whether it was accepted.
+/// A Plane proxy's step in obtaining its certificate. The result is [`crate::entry::Accepted`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateRequest {
     /// Requests the lease to obtain the certificate. A retry with the same random `id` is idempotent.

@@ -9,16 +9,16 @@ use super::reads::ProxyReads;
 use super::records::{CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
 use crate::backends::{BackendReads, put_backend};
 use crate::certificates::CertificateReads;
-use crate::entry::{Context, Outcome, Refusal, Wakeup, wake};
+use crate::entry::{Accepted, CommandResult, Context, Wakeup, full, wake};
 use holdfast_tables::{StateError, Table, row_keys};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// Records that backends with an idle limit are in use.
-pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> Result<Outcome, StateError> {
+pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> CommandResult<()> {
     if backend_ids.len() > KEEP_ALIVES_PER_ENTRY_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of keep-alives in one entry".to_owned())));
+        return Err(full("the number of keep-alives in one entry"));
     }
     for id in backend_ids {
         let Some(mut backend) = cx.view().backend(id)? else { continue };
@@ -27,7 +27,7 @@ pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> Re
             put_backend(cx, id, &mut backend);
         }
     }
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Records the proxies that a controller serves, and forgets those of controllers that have stopped.
@@ -35,9 +35,9 @@ pub(crate) fn record_proxies(
     cx: &mut Context,
     controller: u64,
     proxies: &[ConnectedProxy],
-) -> Result<Outcome, StateError> {
+) -> CommandResult<()> {
     if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of proxies of a controller".to_owned())));
+        return Err(full("the number of proxies of a controller"));
     }
     for (id, record) in cx.view().proxies()? {
         if id == controller || cx.now_ms.saturating_sub(record.at_ms) > PROXIES_KEEP_MS {
@@ -48,7 +48,7 @@ pub(crate) fn record_proxies(
         let record = ProxiesRecord { at_ms: cx.now_ms, proxies: proxies.to_vec() };
         cx.txn.put(Table::Proxies, row_keys::member(controller), cx.encode(&record));
     }
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Records the addresses of a controller and its proxies. Keeps unlisted proxies, which may be reconnecting.
@@ -57,9 +57,9 @@ pub(crate) fn record_addresses(
     controller: u64,
     own: &BTreeSet<IpAddr>,
     proxies: &BTreeSet<ProxyAddresses>,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<()> {
     if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
-        return Ok(Outcome::Refused(Refusal::Full("the number of proxies of a controller".to_owned())));
+        return Err(full("the number of proxies of a controller"));
     }
     let mut record = cx.view().addresses(cx.now_ms)?;
     record.controllers.insert(controller, own.clone());
@@ -69,7 +69,7 @@ pub(crate) fn record_addresses(
     record.proxies = latest_first.into_iter().take(PROXY_ADDRESSES_MAX).collect();
     cx.txn.put(Table::Meta, row_keys::ADDRESSES.to_vec(), cx.encode(&record));
     wake(cx, Wakeup::Addresses);
-    Ok(Outcome::Done)
+    Ok(())
 }
 
 /// Applies a certificate request as Plane does. A second lease within a minute is refused, even to the
@@ -79,7 +79,7 @@ pub(crate) fn lease_certificate(
     cluster: &str,
     proxy: &str,
     request: &CertificateRequest,
-) -> Result<Outcome, StateError> {
+) -> Result<Accepted, StateError> {
     let known = cx.view().certificate(cluster)?;
     let accepted = match (request, known) {
         (CertificateRequest::Lease { id }, Some(known)) if known.lease_id == *id => true,
@@ -113,7 +113,7 @@ pub(crate) fn lease_certificate(
     if accepted && cx.view().tls_settings()?.acme.is_some() {
         wake(cx, Wakeup::Tls);
     }
-    Ok(Outcome::Updated(accepted))
+    Ok(Accepted(accepted))
 }
 
 fn put_certificate(cx: &mut Context, cluster: &str, record: &CertificateRecord) {

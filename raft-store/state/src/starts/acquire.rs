@@ -10,7 +10,7 @@ use crate::backends::{
     backend_changed, check_subdomain, forget_supplied_ids, holder_of, index_backend, put_action, put_backend,
     put_drone,
 };
-use crate::entry::{Context, Outcome, Refusal, SPAWN_SUB};
+use crate::entry::{Acquisition, CommandResult, Context, Refusal, SPAWN_SUB, full};
 use crate::files::{CodeReads, count_code_backend};
 use crate::kept::KeptReads;
 use crate::templates::{KeyVersionReads, VersionReads, was_failing};
@@ -26,43 +26,38 @@ pub(crate) fn acquire_for_backend(
     acquire: &Acquire,
     template: Option<BackendTemplate>,
     cause: StartCause,
-) -> Result<Outcome, StateError> {
+) -> CommandResult<Acquisition> {
     let key = &acquire.key;
     let expired = match cx.view().key(&key.namespace, &key.name)? {
         Some(held) if held.expires_at_ms > cx.now_ms => return cx.view().held_by(key, None, held),
         expired => expired,
     };
-    let refused = |refusal| Ok(Outcome::Refused(refusal));
-    let Some(spawn) = &acquire.spawn else { return refused(Refusal::NoSpawnConfig) };
-    if let Some(refusal) = acquisition_blocker(cx)?.map(Refusal::from) {
-        return refused(refusal);
+    let spawn = acquire.spawn.as_ref().ok_or(Refusal::NoSpawnConfig)?;
+    if let Some(refusal) = acquisition_blocker(cx)? {
+        return Err(refusal.into());
     }
     let failed = cx.view().failed_start(key)?;
     if template.is_none() {
         if cx.view().key_rules(&key.namespace, &key.name)?.keep.is_some() {
-            return refused(Refusal::Kept);
+            return Err(Refusal::Kept.into());
         }
         if failed.is_some()
             && let Some(refusal) = cx.view().backoff_refusal(key, cx.now_ms)?
         {
-            return refused(refusal);
+            return Err(refusal.into());
         }
     }
     if backend_id_used(cx, &spawn.backend_id)? {
         // Refuse even a generated id that collides by chance. The proposer then retries with another.
-        return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
+        return Err(Refusal::BackendIdUsed(spawn.backend_id.clone()).into());
     }
-    if let Some(refusal) = check_subdomain(cx, &key.namespace, spawn, acquire.is_confined)? {
-        return refused(refusal);
-    }
+    check_subdomain(cx, &key.namespace, spawn, acquire.is_confined)?;
     if cx.view().has_foreign_files(key, template.as_ref().map(|from| from.name.as_str()), &spawn.launch)? {
-        return refused(Refusal::ForeignFiles);
+        return Err(Refusal::ForeignFiles.into());
     }
     let own_ttl_ms = cx.cluster()?.own_ttl_ms(acquire.ttl_ms);
     let demand = Demand::new(cx.cluster()?.lease, cx.format_level).with_own_ttl(own_ttl_ms);
-    if let Err(error) = demand.lease().check() {
-        return refused(Refusal::Lease(error.to_string()));
-    }
+    demand.lease().check().map_err(|error| Refusal::Lease(error.to_string()))?;
     let version = template.as_ref().map(|from| from.version);
     let need = if cx.format_level < FORMAT_LEVEL_PLACEMENT {
         None
@@ -78,18 +73,16 @@ pub(crate) fn acquire_for_backend(
         let wanted =
             Wanted { cluster, pool, labels, files: launch.options().files.as_ref(), demand: &demand };
         if let Some(refusal) = cx.view().add_files_need(key, &mut need, wanted, cx.now_ms)? {
-            return refused(refusal);
+            return Err(refusal.into());
         }
         Some(need)
     };
-    let Some(drone) = choose_drone(cx, spawn, &demand, need.as_ref())? else {
-        return refused(Refusal::NoDrone);
-    };
+    let drone = choose_drone(cx, spawn, &demand, need.as_ref())?.ok_or(Refusal::NoDrone)?;
     if spawn.id_supplied
         && cx.progress.supplied_ids >= SUPPLIED_IDS_MAX
         && !forget_supplied_ids(cx, u64::MAX, 1)?
     {
-        return refused(Refusal::Full("the number of living backends with supplied ids".to_owned()));
+        return Err(full("the number of living backends with supplied ids"));
     }
     // All checks have passed. No refusal may follow, because the writes begin here.
     let start = need.map(|need| StartRecord { cause, ..need.start });
@@ -114,7 +107,8 @@ pub(crate) fn acquire_for_backend(
         cx.txn.delete(Table::FailedStarts, row_keys::pair(&key.namespace, &key.name));
     }
     index_backend(cx, &spawn.backend_id, &backend, acquire.is_confined)?;
-    Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
+    let holder = Box::new(holder_of(&spawn.backend_id, backend));
+    Ok(Acquisition::Held { holder, is_new: true, own_ttl_ms })
 }
 
 /// Returns true if this start inherits the failure count of `failed`. A new template version resets the

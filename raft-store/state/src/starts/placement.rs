@@ -5,7 +5,7 @@ use super::ranks::{Need, Rank};
 use crate::backends::{
     BackendRecord, Demand, DroneReads, DroneRecord, HeartbeatRecord, Spawn, is_eligible, put_drone,
 };
-use crate::entry::{Context, Outcome};
+use crate::entry::Context;
 use holdfast_tables::StateError;
 use holdfast_types::DroneCondition;
 
@@ -64,10 +64,10 @@ pub(crate) fn record_condition(
     drone_id: i32,
     session: &str,
     condition: &DroneCondition,
-) -> Result<Outcome, StateError> {
+) -> Result<(), StateError> {
     if let Some(mut drone) = cx.view().drone(drone_id)?.filter(|drone| drone.session.id == session) {
         drone.change_scheduling(|scheduling| scheduling.condition = condition.clone());
         put_drone(cx, drone_id, &drone);
     }
-    Ok(Outcome::Done)
+    Ok(())
 }

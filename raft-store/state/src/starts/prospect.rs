@@ -5,22 +5,19 @@ use super::version::VersionChoiceReads;
 use crate::access::{AccessReads, RevocationReads, issuer_id};
 use crate::alarms::AlarmReads;
 use crate::backends::BackendReads;
-use crate::entry::{Outcome, Refusal};
+use crate::entry::{Acquisition, CommandResult, Refusal};
 use crate::kept::KeptReads;
 use crate::templates::{KeyVersionReads, TemplateReads, TemplateRecord, VersionReads};
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
 
-/// The predicted result of a [`crate::log::Command::Start`].
+/// The predicted result of a [`crate::log::Command::Start`] that is not refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "it is returned and matched at once, and both variants are large"
-)]
+#[expect(clippy::large_enum_variant, reason = "it is returned and matched at once")]
 pub enum StartDecision {
-    /// No backend would start. The outcome is the key's current holder, or a refusal.
-    Settled(Outcome),
+    /// No backend would start, because this one holds the key.
+    Held(Acquisition),
     /// The key can be acquired with this template, if a drone is available.
     Free(TemplateRecord),
 }
@@ -34,13 +31,13 @@ pub impl<R: ReadState> View<R> {
         name: &str,
         by: &Starter,
         now_ms: u64,
-    ) -> Result<Result<TemplateRecord, Refusal>, StateError> {
+    ) -> CommandResult<TemplateRecord> {
         let template = self.template_in(&key.namespace, name)?;
         let Starter::Url { user, issuer, issued_index, expires_at_ms } = by else {
-            return Ok(template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned())));
+            return template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned()).into());
         };
         if now_ms >= *expires_at_ms {
-            return Ok(Err(Refusal::UrlExpired));
+            return Err(Refusal::UrlExpired.into());
         }
         let has_issuer = match issuer {
             Some(digest) => match self.access_token(digest)? {
@@ -51,9 +48,7 @@ pub impl<R: ReadState> View<R> {
         };
         let issuer = issuer.as_deref().map(issuer_id);
         let is_valid = has_issuer && !self.is_revoked(key, user.as_deref(), issuer, *issued_index)?;
-        Ok(template
-            .filter(|template| is_valid && template.first_version <= *issued_index)
-            .ok_or(Refusal::UrlRevoked))
+        template.filter(|it| is_valid && it.first_version <= *issued_index).ok_or(Refusal::UrlRevoked.into())
     }
 
     /// Decides a start at `now_ms`. `apply` uses it, and so do proposers, to avoid a needless log entry.
@@ -63,14 +58,10 @@ pub impl<R: ReadState> View<R> {
         name: &str,
         by: &Starter,
         now_ms: u64,
-    ) -> Result<StartDecision, StateError> {
-        let refused = |refusal| Ok(StartDecision::Settled(Outcome::Refused(refusal)));
-        let template = match self.template_for(key, name, by, now_ms)? {
-            Ok(template) => template,
-            Err(refusal) => return refused(refusal),
-        };
+    ) -> CommandResult<StartDecision> {
+        let template = self.template_for(key, name, by, now_ms)?;
         if let Some(record) = self.held_key(key, now_ms)? {
-            return self.held_by(key, Some(name), record).map(StartDecision::Settled);
+            return self.held_by(key, Some(name), record).map(StartDecision::Held);
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
         // Do not start a key for the alarm of a deleted template. Such alarms are deleted only gradually.
@@ -95,7 +86,7 @@ pub impl<R: ReadState> View<R> {
                 }
             },
         };
-        refusal.map_or(Ok(StartDecision::Free(template)), refused)
+        refusal.map_or(Ok(StartDecision::Free(template)), |refusal| Err(refusal.into()))
     }
 }
 

@@ -4,7 +4,7 @@ use super::prospect::{StartDecision, StartReads};
 use super::version::{ChoiceKind, VersionChoice, VersionChoiceReads, note_missing_save};
 use crate::alarms::has_rung;
 use crate::backends::{BackendReads, BackendTemplate, Spawn};
-use crate::entry::{Context, Outcome, Refusal};
+use crate::entry::{Acquisition, CommandError, CommandResult, Context, Deferred, Refusal};
 use crate::files::{put_undo, undo_for};
 use crate::kept::{KeptReads, await_next_version, kept_key_started};
 use crate::key_settings::SettingsReads;
@@ -17,17 +17,20 @@ use holdfast_types::StartCause;
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Builds a spawn from the template, and acquires the key as for any other backend.
-pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome, StateError> {
+pub(crate) fn start_template(
+    cx: &mut Context,
+    start: &Start,
+) -> CommandResult<Result<Acquisition, Deferred>> {
     let Start { key, template: name, .. } = start;
     if start.by == Starter::Leader
         && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
         && await_next_version(cx, key, name, current.version)?
     {
-        // Postponing the key until the next version changed the state, so the outcome cannot be a refusal.
-        return Ok(Outcome::Updated(true));
+        // Postponing the key until the next version changed the state, so the result cannot be a refusal.
+        return Ok(Err(Deferred));
     }
     let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
-        StartDecision::Settled(outcome) => return Ok(outcome),
+        StartDecision::Held(found) => return Ok(Ok(found)),
         StartDecision::Free(current) => current,
     };
     let tried = match start.trial_version {
@@ -76,30 +79,29 @@ pub(crate) fn start_template(cx: &mut Context, start: &Start) -> Result<Outcome,
     let from = BackendTemplate { name: name.clone(), version, has_urls, drains_until_ms: None };
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
-    let outcome = acquire_for_backend(cx, &acquire, Some(from), cause)?;
+    let acquired = acquire_for_backend(cx, &acquire, Some(from), cause);
     // Defer a kept key whose files this version may not use, unless a version on trial might use them.
-    if matches!(outcome, Outcome::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles))
+    if matches!(acquired, Err(CommandError::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles)))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()
         && await_next_version(cx, key, name, current.version)?
     {
-        return Ok(Outcome::Updated(true));
+        return Ok(Err(Deferred));
     }
-    if !matches!(outcome, Outcome::Refused(_)) {
-        if rules.keep.is_some() {
-            kept_key_started(cx, key, current.version)?;
-        }
-        if let Some(trial) = trial {
-            put_trial(cx, name, &Trial { backend_id: Some(start.backend_id.clone()), ..trial });
-        }
-        if let Some(undo) = undo {
-            put_undo(cx, key, &undo)?;
-        }
-        if kind == ChoiceKind::Unsaved {
-            note_missing_save(cx, key, current.version)?;
-        }
+    let acquired = acquired?;
+    if rules.keep.is_some() {
+        kept_key_started(cx, key, current.version)?;
     }
-    Ok(outcome)
+    if let Some(trial) = trial {
+        put_trial(cx, name, &Trial { backend_id: Some(start.backend_id.clone()), ..trial });
+    }
+    if let Some(undo) = undo {
+        put_undo(cx, key, &undo)?;
+    }
+    if kind == ChoiceKind::Unsaved {
+        note_missing_save(cx, key, current.version)?;
+    }
+    Ok(Ok(acquired))
 }
 
 /// Returns the candidate drones. Below format level 3, placement ignores failed starts, so this omits the

@@ -1,4 +1,5 @@
 use super::records::{TemplateCounts, TemplateRecord};
+use crate::entry::{CommandResult, Refusal};
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
@@ -16,6 +17,11 @@ pub impl<R: ReadState> View<R> {
     /// Returns the template `name`, if it exists and keys of `namespace` may use it.
     fn template_in(&self, namespace: &str, name: &str) -> Result<Option<TemplateRecord>, StateError> {
         Ok(self.template(name)?.filter(|record| record.template.serves(namespace)))
+    }
+
+    /// Like [`Self::template_in`], but refuses the command if there is no such template.
+    fn usable_template(&self, namespace: &str, name: &str) -> CommandResult<TemplateRecord> {
+        self.template_in(namespace, name)?.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned()).into())
     }
 
     fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {

@@ -456,7 +456,7 @@ impl Sim {
         let is_reserved = template.is_none() && self.rules.kept.contains_key(&at);
         let (outcome, answered_ms) = match outcome {
             Outcome::HeldFor { holder, is_new, ttl_ms } => {
-                (Outcome::held(holder, is_new, None), Some(ttl_ms))
+                (if is_new { Outcome::Acquired(holder) } else { Outcome::Found(holder) }, Some(ttl_ms))
             }
             outcome => (outcome, None),
         };

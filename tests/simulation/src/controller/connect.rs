@@ -11,7 +11,7 @@ use holdfast_controller::simulated::{AsOf, ConnectState, DroneList, step};
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{BackendReads, DroneReads, Spawn, Workload};
-use holdfast_state::entry::{Holder, Outcome, Refusal};
+use holdfast_state::entry::{Holder, Outcome, Refusal, catch_refusal};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, StartFilesReads, Wanted};
 use holdfast_types::files::FilesConfig;
@@ -124,11 +124,10 @@ async fn look(
 ) -> Result<(Option<ConnectState>, u64, u64), Connected> {
     let at = read(controller, DEADLINE).await.ok_or_else(|| refused("no leader confirmed the read"))?;
     let key = request.key_config();
-    let found =
-        controller.state.read(|view| view.find_backend(&key, at.now_ms).expect("the state can be read"));
-    let step =
-        found.map(|outcome| step(outcome, AsOf { now_ms: at.now_ms, index: NO_INDEX }, false)).transpose();
-    let step = step.map_err(|refusal| refused(format!("{refusal:?}")))?;
+    let found = controller.state.read(|view| catch_refusal(view.find_backend(&key, at.now_ms)));
+    let found = found.expect("the state can be read");
+    let found = found.map_err(|refusal| refused(format!("{refusal:?}")))?;
+    let step = found.map(|found| step(found, AsOf { now_ms: at.now_ms, index: NO_INDEX }, false));
     Ok((step, at.now_ms, at.term))
 }
 

@@ -14,6 +14,7 @@ use holdfast_controller::simulated::{
 };
 use holdfast_raft_store::ProposeError;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads};
+use holdfast_state::entry::catch_refusal;
 use holdfast_state::log::Command;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use holdfast_state::templates::TemplateReads;
@@ -78,7 +79,9 @@ pub async fn start_if_free(
 ) {
     let now_ms = controller.now_ms();
     let placed = controller.state.read(|view| {
-        let StartDecision::Free(record) = view.start_decision(&key, template, &by, now_ms)? else {
+        let Ok(StartDecision::Free(record)) =
+            catch_refusal(view.start_decision(&key, template, &by, now_ms))?
+        else {
             return Ok::<_, StateError>(None);
         };
         let drones = DroneList::read(view, now_ms)?;
