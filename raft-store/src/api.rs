@@ -212,7 +212,8 @@ pub enum ReadError {
     Stopped(String),
 }
 
-/// A view of the state, with the time, term and log index at which it was obtained.
+/// A view of the state, with the time, term and log index at which it was obtained. The view is no snapshot:
+/// each read sees the latest applied entry.
 pub struct ReadPoint {
     pub view: View<StateHandle>,
     /// Cluster time of the read in milliseconds: the leader's live clock for a linearizable read, that of the last

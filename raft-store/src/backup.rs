@@ -18,7 +18,7 @@ use crate::system::boot_clock::wall_ms;
 use bytes::Bytes;
 use holdfast_backup::{Header, Writer};
 use holdfast_tables::codec::PROGRAM;
-use holdfast_tables::{ReadState, StateError, Table, View, Writes};
+use holdfast_tables::{ConsistentState, StateError, Table, View, Writes};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -133,7 +133,7 @@ fn failed(error: StateError) -> BackupRefused {
 }
 
 fn header(
-    state: &impl ReadState,
+    state: &impl ConsistentState,
     applied: Option<LogId>,
     membership: &StoredMembership,
     member: u64,

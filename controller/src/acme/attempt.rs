@@ -55,8 +55,7 @@ impl<'a> OrderAttempt<'a> {
     async fn read(lease: &'a NameLease, accounts: &'a Accounts) -> Result<Self, AttemptError> {
         let point = lease.app.read(Consistency::Linearizable).await?;
         let config = point.view.tls_settings()?.acme.ok_or(AttemptError::Superseded)?;
-        let record = point.view.tls_name(&lease.name)?.ok_or(AttemptError::Superseded)?;
-        let pem = point.view.tls_pems(&record)?.issued;
+        let (record, pems) = point.view.tls_name_with_pems(&lease.name)?.ok_or(AttemptError::Superseded)?;
         let is_setup = record.issued.is_none() && config.names.contains(&lease.name);
         let joined: usize = point.view.proxies()?.iter().map(|(_, record)| record.proxies.len()).sum();
         let precheck = precheck(
@@ -69,7 +68,7 @@ impl<'a> OrderAttempt<'a> {
         Ok(Self {
             lease,
             accounts,
-            current: record.issued.filter(|issued| issued.directory == config.directory).zip(pem),
+            current: record.issued.filter(|issued| issued.directory == config.directory).zip(pems.issued),
             failed_orders: record.progress.attempts.len(),
             pending: record.progress.order,
             last_reason: record.progress.failure.map(|failure| failure.reason),

@@ -30,8 +30,7 @@ pub(super) async fn read_unless_free(
 
 /// Returns the key's backend, or `None` if the key is free. Fails if the holder does not match the request.
 pub(super) fn find(plan: &Plan, point: &ReadPoint) -> Result<Option<FoundBackend>, Failure> {
-    let Some(record) = point.view.held_key(&plan.key, point.now_ms)? else { return Ok(None) };
     let template = plan.template.as_ref().map(|template| template.name.as_str());
-    let (backend_id, backend) = point.view.backend_for(&plan.key, template, record)?;
-    Ok(Some(FoundBackend { backend_id, backend }))
+    let found = point.view.backend_for(&plan.key, template, point.now_ms)?;
+    Ok(found.map(|(backend_id, backend)| FoundBackend { backend_id, backend }))
 }

@@ -284,7 +284,7 @@ pub fn step(acquisition: Acquisition, as_of: AsOf, replayed: bool) -> ConnectSta
 /// Decides the connect from the state at `point`. Returns `None` if the key can be acquired.
 fn decide(plan: &Plan, point: &ReadPoint) -> Result<Option<ConnectState>, Failure> {
     let found = match &plan.template {
-        None => point.view.find_backend(&plan.key, point.now_ms)?,
+        None => point.view.find_backend(&plan.key, None, point.now_ms)?,
         Some(template) => {
             match point.view.start_decision(&plan.key, &template.name, &plan.starter(), point.now_ms)? {
                 StartDecision::Held(found) => Some(found),

@@ -65,8 +65,8 @@ impl FeedPosition {
         // Start a full listing with the cluster's own names, since all key URLs depend on them.
         if restarts && let Some(acme) = &settings.acme {
             for name in &acme.names {
-                if let Some(record) = view.tls_name(name)?.filter(|record| record.revision > 0) {
-                    rows.push((0, view.tls_pems(&record)?));
+                if let Some((_, pems)) = view.tls_name_with_pems(name)?.filter(|(it, _)| it.revision > 0) {
+                    rows.push((0, pems));
                 }
             }
         }

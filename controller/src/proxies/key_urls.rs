@@ -315,6 +315,7 @@ fn decide<R: ReadState>(
             if is_ending { NoRoute::Ending } else { NoRoute::Starting },
         ));
     };
+    // The backend's record may have been deleted since the holder was read.
     let Some(backend) = view.backend(&holder.backend_id)? else { return Ok(Next::Pause(NoRoute::Ending)) };
     let route = RouteInfo {
         backend_id: holder.backend_id.clone(),

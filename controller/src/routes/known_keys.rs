@@ -76,7 +76,8 @@ fn describe(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KnownKey>, Stat
     if known == bare {
         return Ok(None);
     }
-    let failed = if known.holder.is_none() { view.failed_start(key)? } else { None };
+    let failed =
+        if known.holder.is_none() { view.failed_start(key)?.map(|(_, failed)| failed) } else { None };
     Ok(Some(KnownKey { failure: failed.map(|backend| backend.cause_of_end()), ..known }))
 }
 

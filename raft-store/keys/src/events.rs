@@ -89,7 +89,8 @@ pub impl<R: ReadState> View<R> {
                 beyond = middle;
             }
         }
-        // Unless `first` is event 0, the event before it must still be in the ring, to rule out a gap.
+        // Read the write position again, since entries may have overwritten events during the search. Unless
+        // `first` is event 0, the event before it must still be in the ring, to rule out a gap.
         let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))
@@ -100,6 +101,7 @@ pub impl<R: ReadState> View<R> {
         let (end, kept) = key_events_end(self)?;
         let end = end.min(from.saturating_add(limit as u64));
         let events = (from..end).map(|number| key_event(self, number, kept)).collect::<Result<_, _>>()?;
+        // Read the write position again, since entries may have overwritten these events meanwhile.
         let (end, _) = key_events_end(self)?;
         Ok((from >= end.saturating_sub(u64::from(kept))).then_some(events))
     }
@@ -133,6 +135,7 @@ pub impl<R: ReadState> View<R> {
             for (_, row) in self.0.scan(Table::KeyEvents, &start, None, (end - first) as usize)?.iter().rev()
             {
                 let event: KeyEventRecord = decode(row)?;
+                // An event that is not older than the previous one was written after this search began.
                 let is_overwritten = event.at >= previous;
                 if is_overwritten || found.len() == limit {
                     return Ok(found);

@@ -8,7 +8,7 @@ use crate::renewer::Renewer;
 use crate::round_record::Rounds;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, follow, row_keys};
 use std::collections::btree_map::{BTreeMap, Entry};
 
 /// Most rows that a prefix search across namespaces reads beyond its limit, since some may not match.
@@ -25,18 +25,13 @@ pub struct NamedKey {
 pub impl<R: ReadState> View<R> {
     /// Returns a key's record, or `None` if it is free. The caller must check `expires_at_ms` for expiry.
     fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
-        let mut missed = None;
-        while let Some(key) = self.key_row(namespace, name)? {
-            let Some((renewer, id)) = key.paged(namespace, name) else { return Ok(Some(key)) };
-            if let Some(expires_at_ms) = PageExpiries::read(self, renewer, id)?.of(id, key.token) {
-                return Ok(Some(KeyRecord { expires_at_ms, ..key }));
-            }
-            // The key may have been freed meanwhile. If its lease page lacks it twice, that is corruption.
-            if missed.replace(key.token) == Some(key.token) {
-                return Err(damaged(format!("key {name:?} is not in its page")));
-            }
-        }
-        Ok(None)
+        let read_expiry = |key: &KeyRecord| match key.paged(namespace, name) {
+            Some((renewer, id)) => Ok(PageExpiries::read(self, renewer, id)?.of(id, key.token)),
+            None => Ok(Some(key.expires_at_ms)),
+        };
+        let not_in_page = |_: &KeyRecord| format!("key {name:?} is not in its page");
+        let found = follow(|| self.key_row(namespace, name), read_expiry, not_in_page)?;
+        Ok(found.map(|(key, expires_at_ms)| KeyRecord { expires_at_ms, ..key }))
     }
 
     /// Returns the record as stored, in which the expiry of a [paged](KeyRecord::paged) key is stale.

@@ -6,7 +6,7 @@ use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, StoredMembership};
 use crate::system::files::io_error;
 use holdfast_tables::codec::{decode, encode};
-use holdfast_tables::{ReadState, Row, StateError, Table};
+use holdfast_tables::{ConsistentState, ReadState, Row, StateError, Table};
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 use std::io;
 
@@ -79,6 +79,8 @@ impl Frozen<'_> {
         Ok((applied.map(Into::into), membership))
     }
 }
+
+impl ConsistentState for Frozen<'_> {}
 
 impl ReadState for Frozen<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {

@@ -13,7 +13,7 @@ use holdfast_tables::{Position, StateError, Table, Txn, Writes, row_keys};
 use holdfast_types::BackendStatus;
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.
-fn with_a_holder() -> Replica {
+pub fn with_a_holder() -> Replica {
     let mut replica = Replica::default();
     for command in [
         form(LEASE, 1000),
@@ -27,7 +27,7 @@ fn with_a_holder() -> Replica {
     replica
 }
 
-fn put(replica: &mut Replica, table: Table, key: Vec<u8>, value: Option<Vec<u8>>) {
+pub fn put(replica: &mut Replica, table: Table, key: Vec<u8>, value: Option<Vec<u8>>) {
     replica.state.commit(Writes::from([((table, key), value)]));
 }
 

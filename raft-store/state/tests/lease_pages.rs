@@ -4,15 +4,15 @@ use crate::common::{
     LEASE, Replica, acquire, form, from_drone, heartbeat, key, plain, register, report, spawn, stamp,
     state_of, tables_agree,
 };
+use crate::racing_reads::changing_after;
 use holdfast_keys::page_number;
 use holdfast_keys::{KeyReads, LEASES_PER_PAGE_MAX, PAGES_PER_DRONE, RenewKey, RenewOutcome, SWEEP_KEYS_MAX};
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, SweepReads};
-use holdfast_tables::{MemState, ReadState, Row, StateError, Table, View, Writes};
+use holdfast_tables::{ReadState, StateError, Table, View, Writes};
 use holdfast_types::{BackendState, BackendStatus};
 use proptest::prelude::*;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
 /// A leader with one drone of Plane.
@@ -126,28 +126,6 @@ fn keys_beyond_a_full_page_are_renewed_in_their_rows_until_there_is_room() {
     tables_agree(&leader.replica.state);
 }
 
-/// A state to which entries are applied after its first read.
-struct Changing<'a> {
-    now: Cell<&'a MemState>,
-    later: &'a MemState,
-}
-
-impl ReadState for Changing<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.now.replace(self.later).get(table, key)
-    }
-
-    fn scan(
-        &self,
-        table: Table,
-        start: &[u8],
-        end: Option<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<Row>, StateError> {
-        self.now.replace(self.later).scan(table, start, end, limit)
-    }
-}
-
 #[test]
 fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     let mut leader = Leader::new();
@@ -156,7 +134,7 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     let before = leader.replica.state.clone();
     leader.apply(report(1, "s1", "b0", state_of(BackendStatus::Terminated), None));
     let next = leader.acquire("b0", "next");
-    let racing = || View(Changing { now: Cell::new(&before), later: &leader.replica.state });
+    let racing = || changing_after(1, &before, &leader.replica.state);
     assert_eq!(racing().key("", "b0").unwrap().map(|key| key.token), next);
     assert_eq!(racing().keys(None, "", None, 9).unwrap().0, []);
 

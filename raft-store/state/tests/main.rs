@@ -34,6 +34,7 @@ mod machine_commands;
 mod model;
 mod own_leases;
 mod placement;
+mod racing_reads;
 mod recorded_logs;
 mod replicas;
 mod restored;

@@ -178,7 +178,10 @@ pub fn format_level(row: Option<&[u8]>) -> Result<u32, StateError> {
 /// A row's key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// Read access to one consistent version of the state.
+/// Read access to a state to which entries may be applied between two reads.
+///
+/// Each `get` or `scan` is atomic, and a later read never sees an older version. Rows from different reads
+/// can contradict each other, so a reader must tolerate that, use [`follow`], or require [`ConsistentState`].
 pub trait ReadState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
 
@@ -207,10 +210,35 @@ impl<T: ReadState + ?Sized> ReadState for &T {
     }
 }
 
+/// A state whose reads all see one version, so that rows which contradict each other mean corruption.
+pub trait ConsistentState: ReadState {}
+
+impl<T: ConsistentState + ?Sized> ConsistentState for &T {}
+
+/// Reads a source row, and then the target row that it refers to, although the state may change in between.
+///
+/// A missing target may have been deleted with its source, so the source is read again. If the same source
+/// misses its target twice, that is corruption, which `describe` puts into words.
+pub fn follow<S: PartialEq, T, E: From<StateError>>(
+    read_source: impl Fn() -> Result<Option<S>, E>,
+    read_target: impl Fn(&S) -> Result<Option<T>, StateError>,
+    describe: impl FnOnce(&S) -> String,
+) -> Result<Option<(S, T)>, E> {
+    let mut missed = None;
+    while let Some(source) = read_source()? {
+        match read_target(&source)? {
+            Some(target) => return Ok(Some((source, target))),
+            None if missed.as_ref() == Some(&source) => return Err(damaged(describe(&source)).into()),
+            None => missed = Some(source),
+        }
+    }
+    Ok(None)
+}
+
 /// The batch size of [`each_row`]. It is small because a row of `actions` can take a megabyte.
 const ROWS_PER_READ: usize = 256;
 
-/// Passes the rows in `start..end` to `look` in order, until it returns `false`. Reads in bounded batches.
+/// Passes the rows in `start..end` to `look` in order, until it returns `false`. Each batch is one scan.
 pub fn each_row(
     state: &impl ReadState,
     table: Table,
@@ -265,6 +293,8 @@ impl MemState {
         self.rows.iter()
     }
 }
+
+impl ConsistentState for MemState {}
 
 impl ReadState for MemState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {

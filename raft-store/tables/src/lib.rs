@@ -21,7 +21,7 @@ mod txn;
 mod view;
 mod wall_clock;
 
-pub use kv::{MemState, ReadState, Row, Table, Writes, format_level};
+pub use kv::{ConsistentState, MemState, ReadState, Row, Table, Writes, follow, format_level};
 pub use limits::*;
 pub use members::MemberIdsRecord;
 pub use meta::{

@@ -1,7 +1,7 @@
 //! The transaction in which entries are applied.
 
 use crate::codec::{decode, encode_at};
-use crate::kv::{ReadState, Row, Table, Writes, format_level};
+use crate::kv::{ConsistentState, ReadState, Row, Table, Writes, format_level};
 use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord};
 use crate::old_levels::FORMAT_LEVEL_SUCCESSORS;
 use crate::row_keys;
@@ -34,6 +34,9 @@ impl Head {
 }
 
 /// Buffers writes over a base state. Reads see the buffered writes, and the caller commits them.
+///
+/// The base must not change while the transaction exists. On a replica, only the thread that applies
+/// entries writes the state.
 pub struct Txn<'a> {
     base: &'a dyn ReadState,
     writes: Writes,
@@ -138,6 +141,8 @@ impl<'a> Txn<'a> {
         self.writes
     }
 }
+
+impl ConsistentState for Txn<'_> {}
 
 impl ReadState for Txn<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {

@@ -1,7 +1,7 @@
 use super::limits::ACCESS_TOKENS_MAX;
 use super::records::AccessTokenRecord;
 use easy_ext::ext;
-use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
+use holdfast_tables::{ConsistentState, ReadState, StateError, Table, View, row_keys, text};
 
 #[ext(AccessReads)]
 pub impl<R: ReadState> View<R> {
@@ -42,7 +42,10 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Looks up an access token by name, and returns it with the hash of its secret.
-    fn access_token_named(&self, name: &str) -> Result<Option<(String, AccessTokenRecord)>, StateError> {
+    fn access_token_named(&self, name: &str) -> Result<Option<(String, AccessTokenRecord)>, StateError>
+    where
+        R: ConsistentState,
+    {
         if self.indexed_access_tokens()?.is_none() {
             return Ok(self.access_tokens()?.into_iter().find(|(_, token)| token.name == name));
         }

@@ -5,7 +5,9 @@ use super::reads::BackendReads;
 use super::records::BackendRecord;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use holdfast_tables::{
+    ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, row_keys,
+};
 
 /// The page size for scanning a drone's backends. It is small because most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
@@ -17,16 +19,20 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a drone that another record refers to. A missing drone means that the state is damaged.
-    fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError> {
-        self.drone(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown drone {id}")))
+    fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError>
+    where
+        R: ConsistentState,
+    {
+        self.drone(id)?.ok_or_else(|| damaged(unknown_drone(id)))
     }
 
     fn drone_by_name(&self, cluster: &str, name: &str) -> Result<Option<(i32, DroneRecord)>, StateError> {
-        let Some(id) = self.0.get(Table::DroneNames, &row_keys::pair(cluster, name))? else {
-            return Ok(None);
+        let read_id = || {
+            let row = self.0.get(Table::DroneNames, &row_keys::pair(cluster, name))?;
+            row.map(|id| row_keys::split_drone(&id).ok_or_else(|| damaged("a drone name leads to no id")))
+                .transpose()
         };
-        let id = row_keys::split_drone(&id).ok_or_else(|| damaged("a drone name leads to no id"))?;
-        Ok(Some((id, self.known_drone(id)?)))
+        follow(read_id, |id| self.drone(*id), |id| unknown_drone(*id))
     }
 
     /// Returns the record of an operator's declaration that the drone `name` is lost, if there is one.
@@ -98,6 +104,7 @@ pub impl<R: ReadState> View<R> {
         loop {
             let mut rows = self.drone_backends(drone_id, after.as_deref(), DRONE_BACKENDS_PER_SCAN)?;
             for (id, _) in &rows {
+                // The backend's record may have been deleted since the index row was read.
                 if self.backend(id)?.is_some_and(|backend| !visit(backend)) {
                     return Ok(());
                 }
@@ -112,6 +119,10 @@ pub impl<R: ReadState> View<R> {
         let level = self.format_level()?;
         Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))
     }
+}
+
+fn unknown_drone(id: i32) -> String {
+    format!("a record leads to the unknown drone {id}")
 }
 
 /// Parses the drone id from an entry `{time_ms}{drone id}` of a time index.

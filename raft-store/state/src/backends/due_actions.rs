@@ -7,7 +7,7 @@ use super::reads::BackendReads;
 use super::records::BackendRecord;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, ensure, row_keys};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {
@@ -53,9 +53,14 @@ pub impl<R: ReadState> View<R> {
         each_row(&self.0, Table::Actions, start, Some(&row_keys::after_drone(drone_id)), |key, value| {
             let (index, sub) = row_keys::split_action(key).ok_or_else(|| damaged("the key of an action"))?;
             let record: ActionRecord = decode(value)?;
-            let backend = self.backend(&record.backend_id)?.ok_or_else(|| {
-                damaged(format!("an action is about the unknown backend {}", record.backend_id))
-            })?;
+            let Some(backend) = self.backend(&record.backend_id)? else {
+                // The sweep may have deleted the action with its backend since the scan.
+                let is_deleted = self.0.get(Table::Actions, key)?.is_none();
+                ensure(is_deleted, || {
+                    format!("an action is about the unknown backend {}", record.backend_id)
+                })?;
+                return Ok(true);
+            };
             let lease_from_ms = lease_from_ms(&drone, &record.action);
             let is_due = match &record.action {
                 PendingAction::Spawn { heartbeat_at_ms, lease, .. } => {
@@ -63,7 +68,7 @@ pub impl<R: ReadState> View<R> {
                         && now_ms.saturating_sub(*heartbeat_at_ms) < lease.soft_terminate_ms
                         && self.awaits_start(&record.backend_id, &backend)?
                 }
-                // A view is not a snapshot: another action may have replaced this one since the scan.
+                // Another action may have replaced this one since the scan.
                 PendingAction::Terminate { .. } => {
                     backend.terminate_action == Some((index, sub)) && is_end_current(&backend, &drone)
                 }

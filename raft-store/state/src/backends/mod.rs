@@ -41,7 +41,7 @@ pub(crate) use actions::{
 pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
 pub(crate) use drone_reads::drone_of;
 pub(crate) use namespaces::{backfill, check_subdomain, index_backend, unindex_backend};
-pub(crate) use reads::holder_of;
+pub(crate) use reads::{holder_id, holder_of};
 pub(crate) use records::back_off_ms;
 pub(crate) use writes::{
     actions_changed, backend_changed, delete_action, drone_of_session, forget_supplied_ids,

@@ -3,7 +3,9 @@ use crate::entry::{Acquisition, CommandResult, Holder, Refusal};
 use easy_ext::ext;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, PagedLease, Renewal, RenewedKey, Renewer};
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, name_of, row_keys, text};
+use holdfast_tables::{
+    ConsistentState, ReadState, StateError, Table, View, damaged, follow, name_of, row_keys, text,
+};
 use holdfast_types::{BackendStatus, KeyConfig};
 
 /// A page of backends with their ids, and the cursor of the next page if there is one.
@@ -44,23 +46,22 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a backend that another record refers to. A missing backend means that the state is damaged.
-    fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError> {
-        self.backend(id)?.ok_or_else(|| damaged(format!("a record leads to the unknown backend {id}")))
+    fn known_backend(&self, id: &str) -> Result<BackendRecord, StateError>
+    where
+        R: ConsistentState,
+    {
+        self.backend(id)?.ok_or_else(|| damaged(unknown_backend(id)))
     }
 
-    /// Returns the last backend of a free key, if it failed to start.
-    fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
-        let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
-        let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
+    /// Returns the last backend of a free key with its id, if it failed to start.
+    fn failed_start(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
         // Filter, because from format level 3 on `FailedStarts` has the last backend of every free key.
-        Ok(last.filter(BackendRecord::failed_to_start))
+        Ok(recorded_last_backend(self, key)?.filter(|(_, last)| last.failed_to_start()))
     }
 
     /// Returns a refusal if the free key is backing off at `now_ms` after failed starts.
     fn backoff_refusal(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
-        let Some(failed) = self.failed_start(key)? else { return Ok(None) };
-        let id = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
-        Ok(failed.backoff_refusal(&text(id.unwrap_or_default())?, now_ms))
+        Ok(self.failed_start(key)?.and_then(|(id, failed)| failed.backoff_refusal(&id, now_ms)))
     }
 
     /// Returns true if the backend holds its key and is still `scheduled`.
@@ -83,9 +84,14 @@ pub impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// Returns the result of a connect to a held key, or `None` if the key is free or expired at `now_ms`.
-    fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> CommandResult<Option<Acquisition>> {
-        self.held_key(key, now_ms)?.map(|record| self.held_by(key, None, record)).transpose()
+    /// Returns the result of a connect that names `template`, or `None` if the key is free at `now_ms`.
+    fn find_backend(
+        &self,
+        key: &KeyConfig,
+        template: Option<&str>,
+        now_ms: u64,
+    ) -> CommandResult<Option<Acquisition>> {
+        Ok(self.backend_for(key, template, now_ms)?.map(|(id, backend)| acquisition_of(&id, backend)))
     }
 
     /// Returns a key's record, unless the key is free or expired at `now_ms`.
@@ -93,34 +99,23 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
     }
 
-    /// Returns the result of a connect that names `template` and finds the key's unexpired `record`.
-    fn held_by(
-        &self,
-        key: &KeyConfig,
-        template: Option<&str>,
-        record: KeyRecord,
-    ) -> CommandResult<Acquisition> {
-        self.backend_for(key, template, record).map(|(id, backend)| acquisition_of(&id, backend))
-    }
-
-    /// Returns the backend that [`Self::held_by`] would connect to, with its id, or the refusal.
+    /// Returns the backend that [`Self::find_backend`] finds, with its id.
     fn backend_for(
         &self,
         key: &KeyConfig,
         template: Option<&str>,
-        record: KeyRecord,
-    ) -> CommandResult<(String, BackendRecord)> {
-        let id = match record.holder {
-            // Check the tag first: a mismatch is final, even if the backend is terminating.
-            _ if record.tag != key.tag => return Err(Refusal::TagMismatch { held: record.tag }.into()),
-            KeyHolder::Program { name, .. } => return Err(Refusal::Held { holder: name }.into()),
-            KeyHolder::Backend { id, .. } => id,
-        };
-        let backend = self.known_backend(&id)?;
-        if template.is_some() && backend.template_name() != template && !backend.is_waited_for() {
+        now_ms: u64,
+    ) -> CommandResult<Option<(String, BackendRecord)>> {
+        let read_id = || self.held_key(key, now_ms)?.map(|record| holder_id(key, record)).transpose();
+        let found = follow(read_id, |id| self.backend(id), |id| unknown_backend(id))?;
+        if let Some((_, backend)) = &found
+            && template.is_some()
+            && backend.template_name() != template
+            && !backend.is_waited_for()
+        {
             return Err(Refusal::OtherTemplate.into());
         }
-        Ok((id, backend))
+        Ok(found)
     }
 
     /// Returns a page of up to `limit` backends whose ids begin with `prefix`, after the id `cursor`.
@@ -189,15 +184,10 @@ pub impl<R: ReadState> View<R> {
     /// freed below format level 3, the last backend is known only if it failed to start.
     fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
         let held = self.key(&key.namespace, &key.name)?;
-        let id = match held.as_ref().and_then(KeyRecord::backend_id) {
-            Some(id) => Some(id.to_owned()),
-            None => {
-                let row = self.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
-                row.map(text).transpose()?
-            }
+        let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) else {
+            return recorded_last_backend(self, key);
         };
-        let Some(id) = id else { return Ok(None) };
-        Ok(self.backend(&id)?.map(|backend| (id, backend)))
+        Ok(self.backend(id)?.map(|backend| (id.to_owned(), backend)))
     }
 
     /// Returns up to `limit` of a key's recorded backends, newest first.
@@ -218,6 +208,30 @@ pub impl<R: ReadState> View<R> {
         }
         found.truncate(limit);
         Ok(found)
+    }
+}
+
+fn unknown_backend(id: &str) -> String {
+    format!("a record leads to the unknown backend {id}")
+}
+
+/// Returns the backend that `failed_starts` names for a key, unless the sweep has deleted it meanwhile.
+fn recorded_last_backend(
+    view: &View<impl ReadState>,
+    key: &KeyConfig,
+) -> Result<Option<(String, BackendRecord)>, StateError> {
+    let row = view.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+    let Some(id) = row.map(text).transpose()? else { return Ok(None) };
+    Ok(view.backend(&id)?.map(|backend| (id, backend)))
+}
+
+/// Returns the id of the backend in a held key's `record`. Refuses another tag, and a key that is a lock.
+pub(crate) fn holder_id(key: &KeyConfig, record: KeyRecord) -> CommandResult<String> {
+    match record.holder {
+        // Check the tag first: a mismatch is final, even if the backend is terminating.
+        _ if record.tag != key.tag => Err(Refusal::TagMismatch { held: record.tag }.into()),
+        KeyHolder::Program { name, .. } => Err(Refusal::Held { holder: name }.into()),
+        KeyHolder::Backend { id, .. } => Ok(id),
     }
 }
 

@@ -3,7 +3,9 @@ use super::records::{TlsDue, TlsName, TlsPems, TlsSettings, covering_wildcard};
 use crate::hosts::HostReads;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, name_of, row_keys, text};
+use holdfast_tables::{
+    ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, name_of, row_keys, text,
+};
 use holdfast_types::time::ClusterTime;
 use std::collections::BTreeMap;
 
@@ -32,8 +34,20 @@ pub impl<R: ReadState> View<R> {
         rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
     }
 
-    fn tls_pems(&self, record: &TlsName) -> Result<TlsPems, StateError> {
+    /// Returns a name's certificates. Any change moves their row, so `record` must be of the same version.
+    fn tls_pems(&self, record: &TlsName) -> Result<TlsPems, StateError>
+    where
+        R: ConsistentState,
+    {
         Ok(self.read(Table::TlsPems, &record.revision.to_be_bytes())?.unwrap_or_default())
+    }
+
+    fn tls_name_with_pems(&self, name: &str) -> Result<Option<(TlsName, TlsPems)>, StateError> {
+        let read_pems = |record: &TlsName| match record.revision {
+            0 => Ok(Some(TlsPems::default())),
+            revision => self.read(Table::TlsPems, &revision.to_be_bytes()),
+        };
+        follow(|| self.tls_name(name), read_pems, |_| format!("the certificates of {name:?} are missing"))
     }
 
     /// Returns the certificates of up to `limit` names that changed after revision `after`, with revisions.

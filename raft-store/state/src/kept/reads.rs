@@ -57,6 +57,7 @@ pub impl<R: ReadState> View<R> {
         let mut found = Vec::new();
         for (entry, _) in self.0.scan(queue.table(), &row_keys::pair(template, ""), Some(&end), limit)? {
             let (_, (namespace, name)) = split_due_start(&entry)?;
+            // Skip a key that an entry has stopped keeping since the scan.
             if let Some(keep) = self.key_rules(namespace, name)?.keep {
                 found.push(KeyConfig {
                     namespace: namespace.to_owned(),

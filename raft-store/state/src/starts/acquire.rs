@@ -7,8 +7,8 @@ use super::ranks::NeedReads;
 use crate::backends::{
     ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendReads, BackendRecord, BackendTemplate,
     Demand, DroneReads, PendingAction, SUPPLIED_IDS_MAX, Spawn, SpawnTarget, StartRecord, Workload,
-    backend_changed, check_subdomain, forget_supplied_ids, holder_of, index_backend, put_action, put_backend,
-    put_drone,
+    acquisition_of, backend_changed, check_subdomain, forget_supplied_ids, holder_id, holder_of,
+    index_backend, put_action, put_backend, put_drone,
 };
 use crate::entry::{Acquisition, CommandResult, Context, Refusal, SPAWN_SUB, full};
 use crate::files::{CodeReads, count_code_backend};
@@ -29,7 +29,10 @@ pub(crate) fn acquire_for_backend(
 ) -> CommandResult<Acquisition> {
     let key = &acquire.key;
     let expired = match cx.view().key(&key.namespace, &key.name)? {
-        Some(held) if held.expires_at_ms > cx.now_ms => return cx.view().held_by(key, None, held),
+        Some(held) if held.expires_at_ms > cx.now_ms => {
+            let id = holder_id(key, held)?;
+            return Ok(acquisition_of(&id, cx.view().known_backend(&id)?));
+        }
         expired => expired,
     };
     let spawn = acquire.spawn.as_ref().ok_or(Refusal::NoSpawnConfig)?;
@@ -41,8 +44,7 @@ pub(crate) fn acquire_for_backend(
         if cx.view().key_rules(&key.namespace, &key.name)?.keep.is_some() {
             return Err(Refusal::Kept.into());
         }
-        if failed.is_some()
-            && let Some(refusal) = cx.view().backoff_refusal(key, cx.now_ms)?
+        if let Some(refusal) = failed.as_ref().and_then(|(id, failed)| failed.backoff_refusal(id, cx.now_ms))
         {
             return Err(refusal.into());
         }
@@ -88,7 +90,7 @@ pub(crate) fn acquire_for_backend(
     let start = need.map(|need| StartRecord { cause, ..need.start });
     let has_last = failed.is_some() || start.as_ref().is_some_and(|start| start.previous.is_some());
     let failed_starts = match &failed {
-        Some(failed) if continues_failures(cx, failed, template.as_ref())? => failed.failed_starts,
+        Some((_, failed)) if continues_failures(cx, failed, template.as_ref())? => failed.failed_starts,
         _ => 0,
     };
     let is_tenants_program = acquire.is_confined

@@ -60,8 +60,8 @@ pub impl<R: ReadState> View<R> {
         now_ms: u64,
     ) -> CommandResult<StartDecision> {
         let template = self.template_for(key, name, by, now_ms)?;
-        if let Some(record) = self.held_key(key, now_ms)? {
-            return self.held_by(key, Some(name), record).map(StartDecision::Held);
+        if let Some(found) = self.find_backend(key, Some(name), now_ms)? {
+            return Ok(StartDecision::Held(found));
         }
         let mut rules = self.key_rules(&key.namespace, &key.name)?;
         // Do not start a key for the alarm of a deleted template. Such alarms are deleted only gradually.
@@ -99,7 +99,7 @@ fn has_failed_with(
     current: &TemplateRecord,
     now_ms: u64,
 ) -> Result<bool, StateError> {
-    let Some(of) = view.failed_start(key)?.and_then(|failed| failed.template_version()) else {
+    let Some(of) = view.failed_start(key)?.and_then(|(_, failed)| failed.template_version()) else {
         return Ok(false);
     };
     Ok(of == current.version

@@ -112,7 +112,7 @@ fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Resu
         let keep = cx.view().key_rules(&key.namespace, &key.name)?.keep;
         let failed = match keep.filter(|keep| keep.quick_ends > 0).and_then(|keep| keep.last_backend) {
             Some(id) => cx.view().backend(&id)?,
-            None => cx.view().failed_start(key)?,
+            None => cx.view().failed_start(key)?.map(|(_, failed)| failed),
         };
         candidates.retain(|drone_id| failed.as_ref().is_none_or(|failed| *drone_id != failed.drone.id));
     }

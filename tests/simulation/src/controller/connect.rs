@@ -124,7 +124,7 @@ async fn look(
 ) -> Result<(Option<ConnectState>, u64, u64), Connected> {
     let at = read(controller, DEADLINE).await.ok_or_else(|| refused("no leader confirmed the read"))?;
     let key = request.key_config();
-    let found = controller.state.read(|view| catch_refusal(view.find_backend(&key, at.now_ms)));
+    let found = controller.state.read(|view| catch_refusal(view.find_backend(&key, None, at.now_ms)));
     let found = found.expect("the state can be read");
     let found = found.map_err(|refusal| refused(format!("{refusal:?}")))?;
     let step = found.map(|found| step(found, AsOf { now_ms: at.now_ms, index: NO_INDEX }, false));
