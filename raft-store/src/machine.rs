@@ -153,7 +153,7 @@ impl Applier {
         }
         let Some(last) = last else { return Ok(()) };
         *head = txn.head();
-        let level = head.as_ref().map(Head::format_level);
+        let level = head.as_ref().map(|head| head.format_level);
         let writes = txn.into_writes();
         let members_changed = membership.is_some();
         self.state.commit(writes, last, membership)?;

@@ -75,7 +75,7 @@ impl<'a> OrderAttempt<'a> {
             precheck,
             config,
             began: Instant::now(),
-            began_ms: point.view.tls_time_ms(point.now_ms)?,
+            began_ms: point.view.leader_wall_ms(point.now_ms)?,
         })
     }
 

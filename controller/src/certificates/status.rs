@@ -13,7 +13,7 @@ pub struct CertificateReader<'a, R: ReadState> {
 
 impl<'a, R: ReadState> CertificateReader<'a, R> {
     pub fn new(view: &'a View<R>, cluster_time_ms: u64) -> Result<Self, StateError> {
-        Ok(Self { view, settings: view.tls_settings()?, now_ms: view.tls_time_ms(cluster_time_ms)? })
+        Ok(Self { view, settings: view.tls_settings()?, now_ms: view.leader_wall_ms(cluster_time_ms)? })
     }
 
     /// Returns the status of `name`, or `None` if it is retired or an operator's wildcard covers it.

@@ -63,8 +63,25 @@ impl<'s, 'b, P> EntryContext<'s, 'b, P> {
         View(&*self.txn)
     }
 
-    pub fn encode(&self, record: &impl Format) -> Vec<u8> {
-        encode_at(record, self.format_level)
+    /// Writes `record` in the layout of the format level in force.
+    pub fn put(&mut self, table: Table, row: impl Into<Vec<u8>>, record: &impl Format) {
+        self.txn.put(table, row.into(), encode_at(record, self.format_level));
+    }
+
+    /// Writes `record`, or deletes the row if there is none.
+    pub fn put_or_delete(&mut self, table: Table, row: Vec<u8>, record: Option<&impl Format>) {
+        match record {
+            Some(record) => self.put(table, row, record),
+            None => self.txn.delete(table, row),
+        }
+    }
+
+    /// Writes a counter for [`View::count`]. A count of 0 has no row.
+    pub fn put_count(&mut self, table: Table, row: Vec<u8>, count: u64) {
+        match count {
+            0 => self.txn.delete(table, row),
+            _ => self.txn.put(table, row, count.to_be_bytes().into()),
+        }
     }
 
     /// Returns the cluster's record, which exists for every entry after the one that forms the cluster.

@@ -168,7 +168,7 @@ pub fn record_event(
         token,
         change,
     };
-    cx.txn.put(Table::KeyEvents, row_keys::key_event(cx.progress.key_events, kept), cx.encode(&record));
+    cx.put(Table::KeyEvents, row_keys::key_event(cx.progress.key_events, kept), &record);
     cx.next_event += 1;
     cx.progress.key_events += 1;
     cx.notices.push(KeyNotice::Event);

@@ -7,7 +7,7 @@ use crate::record::KeyRecord;
 use holdfast_tables::{Table, row_keys};
 
 pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, namespace: &str, name: &str, record: &KeyRecord) {
-    cx.txn.put(Table::Keys, row_keys::pair(namespace, name), cx.encode(record));
+    cx.put(Table::Keys, row_keys::pair(namespace, name), record);
 }
 
 /// Renews a key whose expiry is in its own row, not in a lease page. Leaves the expiry index stale to save a

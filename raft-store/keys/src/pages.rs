@@ -28,16 +28,11 @@ pub(crate) fn unindex_key(
     name: &str,
     key: &KeyRecord,
 ) -> Result<(), StateError> {
-    match key.paged(namespace, name) {
-        Some((renewer, id)) => change_lease(cx, renewer, id, |leases, at| drop(leases.remove(at))),
-        None => {
-            cx.txn.delete(
-                Table::KeyExpiry,
-                row_keys::timed(key.indexed_at_ms, &row_keys::pair(namespace, name)),
-            );
-            Ok(())
-        }
+    if let Some((renewer, id)) = key.paged(namespace, name) {
+        return change_lease(cx, renewer, id, |leases, at| drop(leases.remove(at)));
     }
+    cx.txn.delete(Table::KeyExpiry, row_keys::timed(key.indexed_at_ms, &row_keys::pair(namespace, name)));
+    Ok(())
 }
 
 /// Clears the cached `renewable` flag, so that the next renewal reads the key and its backend again. Every
@@ -80,17 +75,13 @@ pub(crate) fn store_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>,
     if page.indexed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
         index_page(cx, &row_key, &mut page, due_at_ms);
     }
-    put_page(cx, row_key, &page);
+    cx.put(Table::LeasePages, row_key, &page);
 }
 
 pub(crate) fn store_new_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, mut page: LeasePage) {
     let due_at_ms = page.due_at_ms();
     index_page(cx, &row_key, &mut page, due_at_ms);
-    put_page(cx, row_key, &page);
-}
-
-pub(crate) fn put_page(cx: &mut EntryContext<impl Platform>, row_key: Vec<u8>, page: &LeasePage) {
-    cx.txn.put(Table::LeasePages, row_key, cx.encode(page));
+    cx.put(Table::LeasePages, row_key, &page);
 }
 
 /// Moves a page's entry in `page_expiry` to `at_ms`. The caller must write the page.

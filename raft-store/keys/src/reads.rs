@@ -52,8 +52,7 @@ pub impl<R: ReadState> View<R> {
     fn lease_pages(&self, renewer: Renewer) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
         let start = renewer.row();
         let end = renewer.numbered_page(PAGES_PER_DRONE);
-        let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
-        rows.into_iter().map(|(row_key, page)| Ok((row_key, decode(&page)?))).collect()
+        self.records(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into(), Ok)
     }
 
     fn rounds<'a>(&self, renewer: impl Into<Renewer<'a>>) -> Result<Rounds, StateError> {

@@ -69,9 +69,5 @@ pub(crate) fn store_rounds(cx: &mut EntryContext<impl Platform>, renewer: Renewe
         first_ms.map(|first_ms| rounds.indexed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
     cx.reindex(Table::RoundExpiry, &row, rounds.indexed_at_ms, indexed_at_ms);
     rounds.indexed_at_ms = indexed_at_ms;
-    if rounds.rounds.is_empty() {
-        cx.txn.delete(Table::Rounds, row);
-    } else {
-        cx.txn.put(Table::Rounds, row, cx.encode(&rounds));
-    }
+    cx.put_or_delete(Table::Rounds, row, (!rounds.rounds.is_empty()).then_some(&rounds));
 }

@@ -7,7 +7,7 @@ use crate::limits::{
     PAGES_PER_DRONE, SWEEP_EXPIRED_ROUNDS_MAX, SWEEP_KEYS_MAX, SWEEP_PAGES_MAX, SWEEP_ROUNDS_MAX,
 };
 use crate::page_record::{LeasePage, PagedLease, Renewable};
-use crate::pages::{index_page, put_page, store_page};
+use crate::pages::{index_page, store_page};
 use crate::platform::Platform;
 use crate::reads::KeyReads;
 use crate::release::expire;
@@ -123,7 +123,7 @@ fn sweep_pages(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> {
             let due_at_ms = page.due_at_ms();
             index_page(cx, row_key, &mut page, due_at_ms);
             if page.indexed_at_ms.is_some() {
-                put_page(cx, row_key.to_vec(), &page);
+                cx.put(Table::LeasePages, row_key, &page);
             }
         }
         cx.txn.delete(Table::PageExpiry, entry);

@@ -21,20 +21,17 @@ mod txn;
 mod view;
 mod wall_clock;
 
-pub use kv::{ConsistentState, MemState, ReadState, Row, Table, Writes, follow, format_level};
+pub use kv::{
+    ConsistentState, MemState, ReadState, Row, Table, Writes, each_row, follow, format_level, name_of,
+};
 pub use limits::*;
 pub use members::MemberIdsRecord;
 pub use meta::{
     AcceptedChecksum, ChecksumSplit, ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord,
 };
-pub use state_error::StateError;
+pub use running_checksum::seal;
+pub use state_error::{StateError, count_down, damaged, ensure};
 pub use successors::{OUTAGE_MS_MIN, Outage, QuorumGap, RestoreOrigin, SuccessorsRecord, TermStart};
 pub use txn::{Head, Position, Txn};
-pub use view::View;
+pub use view::{View, key_of, text};
 pub use wall_clock::WallClockRecord;
-
-pub use kv::{each_row, name_of};
-pub use limits::DAY_MS;
-pub use running_checksum::seal;
-pub use state_error::{count_down, damaged, ensure};
-pub use view::text;

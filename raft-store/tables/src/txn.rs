@@ -1,12 +1,12 @@
 //! The transaction in which entries are applied.
 
-use crate::codec::{decode, encode_at};
-use crate::kv::{ConsistentState, ReadState, Row, Table, Writes, format_level};
+use crate::codec::encode_at;
+use crate::kv::{ConsistentState, ReadState, Row, Table, Writes};
 use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord};
 use crate::old_levels::FORMAT_LEVEL_SUCCESSORS;
 use crate::row_keys;
 use crate::state_error::StateError;
-use crate::successors::SuccessorsRecord;
+use crate::view::View;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -23,14 +23,8 @@ pub struct Head {
     pub cluster: Option<ClusterRecord>,
     pub progress: ProgressRecord,
     pub checksums: ChecksumsRecord,
-    /// The cluster that has replaced this one ([`SuccessorsRecord::superseded_by`]).
+    /// The cluster that has replaced this one ([`crate::SuccessorsRecord::superseded_by`]).
     pub superseded_by: Option<String>,
-}
-
-impl Head {
-    pub fn format_level(&self) -> u32 {
-        self.format_level
-    }
 }
 
 /// Buffers writes over a base state. Reads see the buffered writes, and the caller commits them.
@@ -104,17 +98,16 @@ impl<'a> Txn<'a> {
         if let Some(head) = self.head.take() {
             return Ok(head);
         }
-        let read = |key| self.get(Table::Meta, key);
-        let format_level = format_level(read(row_keys::FORMAT)?.as_deref())?;
-        let cluster = read(row_keys::CLUSTER)?.map(|bytes| decode(&bytes)).transpose()?;
-        let progress = read(row_keys::PROGRESS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-        let checksums =
-            read(row_keys::CHECKSUMS)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
-        let successors =
-            if format_level < FORMAT_LEVEL_SUCCESSORS { None } else { read(row_keys::SUCCESSORS)? };
-        let successors: Option<SuccessorsRecord> = successors.map(|bytes| decode(&bytes)).transpose()?;
-        let superseded_by = successors.and_then(|record| record.superseded_by);
-        Ok(Head { format_level, cluster, progress, checksums, superseded_by })
+        let view = View(&*self);
+        let format_level = view.format_level()?;
+        let has_successors = format_level >= FORMAT_LEVEL_SUCCESSORS;
+        Ok(Head {
+            format_level,
+            cluster: view.cluster()?,
+            progress: view.progress()?,
+            checksums: view.checksums()?,
+            superseded_by: if has_successors { view.successors()?.superseded_by } else { None },
+        })
     }
 
     pub fn put_head(&mut self, head: Head) {

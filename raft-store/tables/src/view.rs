@@ -4,6 +4,7 @@ use crate::meta::{ChecksumsRecord, ClusterRecord, ProgressRecord, RestoredRecord
 use crate::row_keys;
 use crate::state_error::{StateError, damaged};
 use crate::successors::SuccessorsRecord;
+use holdfast_types::KeyConfig;
 
 /// Typed reads of a state. Each feature adds its own reads with an extension trait.
 pub struct View<R: ReadState>(pub R);
@@ -13,10 +14,22 @@ impl<R: ReadState> View<R> {
         self.0.get(table, key)?.map(|bytes| decode(&bytes)).transpose()
     }
 
+    /// Returns up to `limit` records in `start..end`, each with its row key as `parse_key` reads it.
+    pub fn records<K, T: Format>(
+        &self,
+        table: Table,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+        parse_key: impl Fn(Vec<u8>) -> Result<K, StateError>,
+    ) -> Result<Vec<(K, T)>, StateError> {
+        let rows = self.0.scan(table, start, end, limit)?;
+        rows.into_iter().map(|(key, record)| Ok((parse_key(key)?, decode(&record)?))).collect()
+    }
+
     /// Returns the first `limit` records of a table whose row keys are text.
     pub fn named_rows<T: Format>(&self, table: Table, limit: usize) -> Result<Vec<(String, T)>, StateError> {
-        let rows = self.0.scan(table, &[], None, limit)?;
-        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+        self.records(table, &[], None, limit, text)
     }
 
     /// Reads a row that holds one big-endian `u64`. `what` is the error message if the row is malformed.
@@ -25,15 +38,18 @@ impl<R: ReadState> View<R> {
         row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged(what))
     }
 
+    /// Reads a counter like [`Self::number`]. A missing row counts as 0.
+    pub fn count(&self, table: Table, key: &[u8], what: &str) -> Result<u64, StateError> {
+        Ok(self.number(table, key, what)?.unwrap_or(0))
+    }
+
     pub fn format_level(&self) -> Result<u32, StateError> {
         format_level(self.0.get(Table::Meta, row_keys::FORMAT)?.as_deref())
     }
 
     /// Returns the index of the entry that last raised the format level, or 0 if none has.
     pub fn format_since(&self) -> Result<u64, StateError> {
-        let index =
-            self.number(Table::Meta, row_keys::FORMAT_SINCE, "the index of a format level is no number")?;
-        Ok(index.unwrap_or(0))
+        self.count(Table::Meta, row_keys::FORMAT_SINCE, "the index of a format level is no number")
     }
 
     /// Returns the cluster's record, or `None` until the cluster is formed.
@@ -71,4 +87,10 @@ impl<R: ReadState> View<R> {
 
 pub fn text(bytes: Vec<u8>) -> Result<String, StateError> {
     String::from_utf8(bytes).map_err(|_| damaged("a name is not UTF-8"))
+}
+
+/// Parses a row key `{namespace}\0{name}` into a key without a tag.
+pub fn key_of(row: impl AsRef<[u8]>) -> Result<KeyConfig, StateError> {
+    let (namespace, name) = row_keys::split_pair(row.as_ref()).ok_or_else(|| damaged("the name of a key"))?;
+    Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
 }

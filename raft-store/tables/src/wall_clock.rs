@@ -64,6 +64,12 @@ impl<R: ReadState> View<R> {
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
+
+    /// Converts the current cluster time to the leader's wall clock in Unix milliseconds, the same on all
+    /// replicas. Returns `now_ms` while no offset is known.
+    pub fn leader_wall_ms(&self, now_ms: u64) -> Result<u64, StateError> {
+        Ok(self.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms)).map_or(now_ms, WallTime::wall_ms))
+    }
 }
 
 #[cfg(test)]

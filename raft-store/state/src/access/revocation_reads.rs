@@ -21,8 +21,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the number of revocations that count against the quota of `issuer`.
     fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
-        let what = "an issuer's number of revocations";
-        Ok(self.number(Table::IssuerRevocations, issuer.as_bytes(), what)?.unwrap_or(0))
+        self.count(Table::IssuerRevocations, issuer.as_bytes(), "an issuer's number of revocations")
     }
 
     /// Returns true if a token for `key` that `issuer` gave to `user` at `issued_index` has been revoked.

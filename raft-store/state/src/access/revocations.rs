@@ -60,7 +60,7 @@ fn take_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> CommandResul
             return used_up(" by all connect tokens", ISSUER_REVOCATIONS_MAX);
         }
         counts.issuer_revocations += 1;
-        put_issuer_revocations(cx, issuer, own + 1);
+        cx.put_count(Table::IssuerRevocations, issuer.into(), own + 1);
     } else if counts.key_revocations >= KEY_REVOCATIONS_MAX {
         return used_up("", KEY_REVOCATIONS_MAX);
     } else {
@@ -76,7 +76,7 @@ fn return_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<(),
         let mut own = cx.view().issuer_revocations(issuer)?;
         count_down(&mut own, "revocations of an issuer")?;
         count_down(&mut counts.issuer_revocations, "revocations of issuers")?;
-        put_issuer_revocations(cx, issuer, own);
+        cx.put_count(Table::IssuerRevocations, issuer.into(), own);
     } else {
         count_down(&mut counts.key_revocations, "revocations of keys")?;
     }
@@ -84,18 +84,11 @@ fn return_revocation_quota(cx: &mut Context, issuer: Option<&str>) -> Result<(),
     Ok(())
 }
 
-fn put_issuer_revocations(cx: &mut Context, issuer: &str, count: u64) {
-    match count {
-        0 => cx.txn.delete(Table::IssuerRevocations, issuer.into()),
-        _ => cx.txn.put(Table::IssuerRevocations, issuer.into(), count.to_be_bytes().into()),
-    }
-}
-
 /// Stores a revocation and restarts its retention period.
 fn put_key_revocation(cx: &mut Context, row: Vec<u8>, revocation: KeyRevocation) {
     let forget_at_ms = cx.now_ms.saturating_add(KEY_REVOCATION_KEEP_MS);
     cx.txn.put(Table::KeyRevocationEnds, row_keys::timed(forget_at_ms, &row), Vec::new());
-    cx.txn.put(Table::KeyRevocations, row, cx.encode(&KeyRevocation { forget_at_ms, ..revocation }));
+    cx.put(Table::KeyRevocations, row, &KeyRevocation { forget_at_ms, ..revocation });
 }
 
 pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> {

@@ -49,7 +49,7 @@ pub(crate) fn put_access_token(
     if let Some(at_ms) = token.expires_at_ms {
         cx.txn.put(Table::AccessTokenEnds, row_keys::timed(at_ms, digest.as_bytes()), Vec::new());
     }
-    cx.txn.put(Table::AccessTokens, digest.as_bytes().to_vec(), cx.encode(token));
+    cx.put(Table::AccessTokens, digest, token);
     if cx.format_level < FORMAT_LEVEL_TOKEN_NAMES {
         return Ok(());
     }

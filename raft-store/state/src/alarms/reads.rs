@@ -1,11 +1,9 @@
 use super::records::{AlarmCounts, AlarmRecord, UnsavedAlarm};
 use crate::backends::{BackendReads, BackendRecord};
-use crate::files::{FileReads, key_of};
+use crate::files::FileReads;
 use crate::templates::TemplateReads;
 use easy_ext::ext;
-use holdfast_keys::KeyReads;
-use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
 
@@ -54,8 +52,7 @@ pub impl<R: ReadState> View<R> {
         after: &[u8],
         limit: usize,
     ) -> Result<Vec<(KeyConfig, UnsavedAlarm)>, StateError> {
-        let rows = self.0.scan(Table::UnsavedAlarms, &row_keys::after(after.to_vec()), None, limit)?;
-        rows.iter().map(|(row, alarm)| Ok((key_of(row)?, decode(alarm)?))).collect()
+        self.records(Table::UnsavedAlarms, &row_keys::after(after.to_vec()), None, limit, key_of)
     }
 
     /// Returns the state of the writes that `alarm` waits for. Both `apply` and the proposing leader use it.
@@ -77,7 +74,7 @@ pub impl<R: ReadState> View<R> {
             Writes::Lost | Writes::Unknown => return Ok(AlarmResults::Lost),
             Writes::AtHome { token } => token,
         };
-        if self.key(namespace, name)?.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
+        if self.held_key(&key, now_ms)?.is_some_and(|held| held.token == token) {
             return Ok(AlarmResults::InUse { token });
         }
         // Keep waiting for a live home drone that cannot save: the store may be down for every drone.
@@ -96,7 +93,7 @@ pub impl<R: ReadState> View<R> {
 
     fn namespace_alarms(&self, namespace: &str) -> Result<u64, StateError> {
         let row = row_keys::pair(namespace, "");
-        Ok(self.number(Table::NamespaceAlarms, &row, "a namespace's number of alarms")?.unwrap_or(0))
+        self.count(Table::NamespaceAlarms, &row, "a namespace's number of alarms")
     }
 
     /// Returns a backend's record if, at `now_ms`, it holds its key on drone `drone_id` with `token`.
@@ -110,10 +107,8 @@ pub impl<R: ReadState> View<R> {
         let Some(backend) = self.backend(backend_id)?.filter(|it| it.drone.id == drone_id) else {
             return Ok(None);
         };
-        let key = self.key(&backend.key.namespace, &backend.key.name)?;
-        let holds = key.is_some_and(|key| {
-            key.backend_id() == Some(backend_id) && key.token == token && key.expires_at_ms > now_ms
-        });
+        let key = self.held_key(&backend.key, now_ms)?;
+        let holds = key.is_some_and(|key| key.backend_id() == Some(backend_id) && key.token == token);
         Ok(holds.then_some(backend))
     }
 }

@@ -190,7 +190,7 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
         && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
     {
         keep.quick_ends = last.crashes(cx.now_ms).max(last.failed_starts);
-        let ended_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
+        let ended_at_ms = last.changed_at_ms();
         let at_ms = keep.quick_ends.checked_sub(2).map_or(0, |n| ended_at_ms.saturating_add(back_off_ms(n)));
         if at_ms > cx.now_ms {
             let current = cx.view().template(&from.name)?.map_or(0, |current| current.version);

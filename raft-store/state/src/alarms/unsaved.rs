@@ -119,13 +119,8 @@ fn put_unsaved_alarm(
     if cx.txn.get(Table::UnsavedAlarms, &row)?.is_some() {
         count_down(&mut counts.unsaved, "unsaved alarms")?;
     }
-    match new {
-        Some(new) => {
-            counts.unsaved += 1;
-            cx.txn.put(Table::UnsavedAlarms, row, cx.encode(new));
-        }
-        None => cx.txn.delete(Table::UnsavedAlarms, row),
-    }
+    counts.unsaved += u64::from(new.is_some());
+    cx.put_or_delete(Table::UnsavedAlarms, row, new);
     put_alarm_counts(cx, &counts);
     Ok(())
 }

@@ -59,7 +59,7 @@ pub(crate) fn replace_alarm(
     match &new {
         Some(new) => {
             cx.txn.put(Table::AlarmTimes, new.time_entry(&row), Vec::new());
-            cx.txn.put(Table::Alarms, row.clone(), cx.encode(new));
+            cx.put(Table::Alarms, row.clone(), new);
             (counts.alarms, of_namespace) = (counts.alarms + 1, of_namespace + 1);
             match new.rung_index {
                 Some(_) => counts.rung += 1,
@@ -68,18 +68,13 @@ pub(crate) fn replace_alarm(
         }
         None => cx.txn.delete(Table::Alarms, row),
     }
-    match of_namespace {
-        0 => cx.txn.delete(Table::NamespaceAlarms, row_keys::pair(namespace, "")),
-        count => {
-            cx.txn.put(Table::NamespaceAlarms, row_keys::pair(namespace, ""), count.to_be_bytes().into())
-        }
-    }
+    cx.put_count(Table::NamespaceAlarms, row_keys::pair(namespace, ""), of_namespace);
     put_alarm_counts(cx, &counts);
     Ok(Changed(true))
 }
 
 pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
-    cx.txn.put(Table::Meta, row_keys::ALARM_COUNTS.to_vec(), cx.encode(counts));
+    cx.put(Table::Meta, row_keys::ALARM_COUNTS, counts);
 }
 
 /// If only its alarm keeps the key running, stops keeping it running and restarts its backend's idle timer.

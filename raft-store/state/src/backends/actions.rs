@@ -11,9 +11,8 @@ use super::writes::{
     backend_changed, delete_action, drone_of_session, next_terminate_key, put_action, put_backend,
 };
 use crate::entry::{Changed, CommandResult, Context, Refusal, SPAWN_SUB, Wakeup, full, wake};
-use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
-use holdfast_tables::{ReadState, StateError, Table, row_keys};
+use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
 pub(crate) fn ack_actions(
@@ -53,7 +52,7 @@ pub(crate) fn request_termination(
     kind: TerminationKind,
     reason: TerminationReason,
 ) -> Result<bool, StateError> {
-    if backend.state().status() == BackendStatus::Terminated {
+    if backend.has_ended() {
         return Ok(false);
     }
     // A pending idle termination cannot stand in for this one, since the drone may ignore it. Cancel it.
@@ -102,15 +101,14 @@ pub(crate) fn queue_terminate(
     kind: TerminationKind,
     reason: TerminationReason,
 ) -> Result<bool, StateError> {
-    if let Some((index, sub)) = backend.terminate_action {
-        let key = row_keys::action(backend.drone.id, index, sub);
-        if let Some(bytes) = cx.txn.get(Table::Actions, &key)? {
-            let pending: ActionRecord = decode(&bytes)?;
-            if matches!(pending.action, PendingAction::Terminate { kind: pending, .. } if pending >= kind) {
-                return Ok(false);
-            }
-            delete_action(cx, backend.drone.id, (index, sub))?;
+    if let Some((index, sub)) = backend.terminate_action
+        && let Some(ActionRecord { action, .. }) =
+            cx.view().read(Table::Actions, &row_keys::action(backend.drone.id, index, sub))?
+    {
+        if matches!(action, PendingAction::Terminate { kind: pending, .. } if pending >= kind) {
+            return Ok(false);
         }
+        delete_action(cx, backend.drone.id, (index, sub))?;
     }
     let row_key = next_terminate_key(cx);
     backend.terminate_action = Some(row_key);
@@ -121,10 +119,7 @@ pub(crate) fn queue_terminate(
 
 pub(crate) fn delete_actions_of(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
-    match backend.terminate_action {
-        Some(row_key) => delete_action(cx, backend.drone.id, row_key),
-        None => Ok(()),
-    }
+    backend.terminate_action.map_or(Ok(()), |row_key| delete_action(cx, backend.drone.id, row_key))
 }
 
 pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> CommandResult<Changed> {

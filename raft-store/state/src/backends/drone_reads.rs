@@ -4,7 +4,6 @@ use super::limits::HEARD_REINDEX_MS;
 use super::reads::BackendReads;
 use super::records::BackendRecord;
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, row_keys,
 };
@@ -41,18 +40,12 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn lost_drones(&self, limit: usize) -> Result<Vec<(Vec<u8>, LostDroneRecord)>, StateError> {
-        let rows = self.0.scan(Table::LostDrones, &[], None, limit)?;
-        rows.into_iter().map(|(key, record)| Ok((key, decode(&record)?))).collect()
+        self.records(Table::LostDrones, &[], None, limit, Ok)
     }
 
     fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
-        let rows = self.0.scan(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit)?;
-        rows.into_iter()
-            .map(|(key, value)| {
-                let id = row_keys::split_drone(&key).ok_or_else(|| damaged("a drone's key"))?;
-                Ok((id, decode(&value)?))
-            })
-            .collect()
+        let id = |key: Vec<u8>| row_keys::split_drone(&key).ok_or_else(|| damaged("a drone's key"));
+        self.records(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit, id)
     }
 
     /// Calls `look` for every drone heard from since `since_ms`, and possibly for others. A drone that sends

@@ -4,9 +4,9 @@ use super::placement_record::SchedulingState;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
-use holdfast_types::{BackendsDigest, DroneCondition, Offer};
-use std::collections::BTreeSet;
+use holdfast_types::{BackendsDigest, Offer};
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, scheduling: Option<SchedulingState>);
 impl OneVersion for LostDroneRecord {}
@@ -73,6 +73,33 @@ impl DroneRecord {
     pub fn is_plane(&self) -> bool {
         self.data_id.is_none()
     }
+
+    pub fn scheduling(&self) -> &SchedulingState {
+        static UNKNOWN: LazyLock<SchedulingState> = LazyLock::new(SchedulingState::default);
+        self.scheduling.as_ref().unwrap_or(&UNKNOWN)
+    }
+
+    pub fn isolates_backends(&self) -> bool {
+        self.scheduling().condition.isolates_backends
+    }
+
+    /// Returns true if the drone can fetch code from `store`. `None` means that the backend has no code.
+    pub fn can_fetch_code(&self, store: Option<&str>) -> bool {
+        store.is_none() || store == self.scheduling().condition.code_store()
+    }
+
+    /// Changes the scheduling state. The default is not stored, since format level 2 lacks the field.
+    pub fn change_scheduling(&mut self, change: impl FnOnce(&mut SchedulingState)) {
+        change(self.scheduling.get_or_insert_default());
+        self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
+    }
+
+    /// Returns true if a remote drone's backends have a loopback address, which only its own machine reaches.
+    pub fn offers_only_loopback(&self) -> bool {
+        let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
+        self.scheduling().condition.ip.is_some_and(is_loopback)
+            && self.session.address.parse().is_ok_and(|from| !is_loopback(from))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -100,48 +127,5 @@ pub struct LostDroneRecord {
 impl LostDroneRecord {
     pub fn names(&self, incarnation: &str) -> bool {
         self.incarnations.iter().any(|lost| lost == incarnation)
-    }
-}
-
-impl DroneRecord {
-    pub fn scheduling(&self) -> &SchedulingState {
-        static UNKNOWN: SchedulingState = SchedulingState {
-            condition: DroneCondition {
-                problem: None,
-                memory_bytes: None,
-                limits_memory: false,
-                is_short_of_memory: false,
-                ip: None,
-                files: None,
-                isolates_backends: false,
-                public_addresses: BTreeSet::new(),
-                mounts_code: false,
-            },
-            declared_bytes: 0,
-            demotions: Vec::new(),
-        };
-        self.scheduling.as_ref().unwrap_or(&UNKNOWN)
-    }
-
-    pub fn isolates_backends(&self) -> bool {
-        self.scheduling().condition.isolates_backends
-    }
-
-    /// Returns true if the drone can fetch code from `store`. `None` means that the backend has no code.
-    pub fn can_fetch_code(&self, store: Option<&str>) -> bool {
-        store.is_none() || store == self.scheduling().condition.code_store()
-    }
-
-    /// Changes the scheduling state. The default is not stored, since format level 2 lacks the field.
-    pub fn change_scheduling(&mut self, change: impl FnOnce(&mut SchedulingState)) {
-        change(self.scheduling.get_or_insert_default());
-        self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());
-    }
-
-    /// Returns true if a remote drone's backends have a loopback address, which only its own machine reaches.
-    pub fn offers_only_loopback(&self) -> bool {
-        let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
-        self.scheduling().condition.ip.is_some_and(is_loopback)
-            && self.session.address.parse().is_ok_and(|from| !is_loopback(from))
     }
 }

@@ -5,6 +5,15 @@ use super::records::BackendRecord;
 use holdfast_types::{BackendState, BackendStatus, StartCause, TerminationReason};
 
 impl BackendRecord {
+    pub fn has_ended(&self) -> bool {
+        self.state().status() == BackendStatus::Terminated
+    }
+
+    /// Returns when the backend entered its current state.
+    pub fn changed_at_ms(&self) -> u64 {
+        self.history.last().map_or(0, |(at_ms, _)| *at_ms)
+    }
+
     pub fn ready_at_ms(&self) -> Option<u64> {
         let ready = self.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready);
         ready.map(|(at_ms, _)| *at_ms)
@@ -65,10 +74,9 @@ impl BackendRecord {
 
     /// Returns true if the backend exited or failed within [`CRASH_MS`], unless it finished an alarm's work.
     pub fn was_short_lived(&self) -> bool {
-        let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
         self.ended_by_itself()
             && !self.is_finished_job()
-            && ended_at_ms.saturating_sub(self.scheduled_at_ms()) < CRASH_MS
+            && self.changed_at_ms().saturating_sub(self.scheduled_at_ms()) < CRASH_MS
     }
 
     /// Counts the key's consecutive short-lived backends up to this one. A run of [`CRASH_MS`] resets it.
@@ -96,9 +104,7 @@ impl BackendRecord {
     pub fn template_version(&self) -> Option<u64> {
         self.template.as_ref().map(|template| template.version)
     }
-}
 
-impl BackendRecord {
     /// Returns true if anyone may rely on the backend's writes. A backend that only does an alarm's work
     /// never becomes ready, so a clean exit or a change of the alarm counts too.
     pub(crate) fn may_have_served(&self) -> bool {

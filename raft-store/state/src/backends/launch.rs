@@ -4,8 +4,7 @@
 //! executable. Only this module knows that layout. A value keeps the layout in which it was proposed, so
 //! every replica writes the same bytes.
 
-use crate::entry::Extensible;
-use crate::entry::extensible;
+use crate::entry::{Extensible, extensible};
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};

@@ -5,7 +5,6 @@
 mod action_record;
 mod actions;
 mod commands;
-mod condition;
 mod drone_reads;
 mod drone_record;
 mod due_actions;
@@ -38,7 +37,6 @@ pub(crate) use actions::{
     ack_actions, cancel_idle_end, delete_actions_of, queue_terminate, request_termination, revoke_tokens,
     terminate,
 };
-pub(crate) use condition::{has_isolation_fields, needs_paged_saves};
 pub(crate) use drone_reads::drone_of;
 pub(crate) use namespaces::{backfill, check_subdomain, index_backend, unindex_backend};
 pub(crate) use reads::{holder_id, holder_of};

@@ -67,7 +67,7 @@ pub(crate) fn index_backend(
     }
     record.is_confined |= is_confined;
     record.backends += 1;
-    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    cx.put(Table::SuppliedIds, host, &record);
     Ok(())
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn unindex_backend(cx: &mut Context, id: &str, backend: &BackendRecor
         record.forget_at_ms = Some(at_ms);
         cx.txn.put(Table::SuppliedEnds, row_keys::timed(at_ms, &host), Vec::new());
     }
-    cx.txn.put(Table::SuppliedIds, host, cx.encode(&record));
+    cx.put(Table::SuppliedIds, host, &record);
     Ok(())
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn backend_changed(cx: &mut Context, backend_id: &str) {
 /// Writes a backend, and updates its entry in `backend_ends`.
 pub(crate) fn put_backend(cx: &mut Context, id: &str, record: &mut BackendRecord) {
     index_backend_end(cx, id, record);
-    cx.txn.put(Table::Backends, id.as_bytes().to_vec(), cx.encode(record));
+    cx.put(Table::Backends, id, record);
 }
 
 /// Updates the entry of a backend in `backend_ends`. The caller writes the record.
@@ -39,7 +39,7 @@ pub(crate) fn drone_of_session(
 }
 
 pub(crate) fn put_drone(cx: &mut Context, id: i32, record: &DroneRecord) {
-    cx.txn.put(Table::Drones, row_keys::drone(id), cx.encode(record));
+    cx.put(Table::Drones, row_keys::drone(id), record);
 }
 
 /// Records in the index `drones_heard` that the drone was just heard from. The caller writes the record.
@@ -49,7 +49,7 @@ pub(crate) fn index_drone(cx: &mut Context, id: i32, record: &mut DroneRecord) {
 }
 
 pub(crate) fn put_action(cx: &mut Context, drone_id: i32, (index, sub): (u64, u32), record: &ActionRecord) {
-    cx.txn.put(Table::Actions, row_keys::action(drone_id, index, sub), cx.encode(record));
+    cx.put(Table::Actions, row_keys::action(drone_id, index, sub), record);
     actions_changed(cx, drone_id);
 }
 

@@ -1,4 +1,4 @@
-//! The commands for TLS certificates. Times are on the clock of `CertificateReads::tls_time_ms`.
+//! The commands for TLS certificates. Times are on the clock of `View::leader_wall_ms`.
 
 use super::records::{AcmeAccount, AcmeConfig, FailureKind, PendingOrder, Validity};
 use bincode::{Decode, Encode};

@@ -20,11 +20,11 @@ pub(super) fn too_large() -> CommandError {
 }
 
 pub(super) fn tls_now_ms(cx: &Context) -> Result<u64, StateError> {
-    cx.view().tls_time_ms(cx.now_ms)
+    cx.view().leader_wall_ms(cx.now_ms)
 }
 
 fn put_tls_settings(cx: &mut Context, settings: &TlsSettings) {
-    cx.txn.put(Table::Meta, row_keys::TLS.to_vec(), cx.encode(settings));
+    cx.put(Table::Meta, row_keys::TLS, settings);
     wake(cx, Wakeup::Tls);
 }
 
@@ -128,7 +128,7 @@ pub(super) fn set_own(
 pub(super) fn note_dns(cx: &mut Context, name: &str, problem: Option<&str>) -> Result<Accepted, StateError> {
     let Some(record) = cx.view().tls_name(name)? else { return Ok(Accepted(false)) };
     let record = TlsName { dns_problem: problem.map(message), ..record };
-    cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
+    cx.put(Table::TlsNames, name, &record);
     Ok(Accepted(true))
 }
 
@@ -229,8 +229,8 @@ pub(super) fn put_tls_name(cx: &mut Context, name: &str, mut record: TlsName) ->
     record.indexed_at_ms = due_ms.min(now_ms.saturating_add(TLS_WAIT_MS_MAX));
     let failed_on = record.progress.failure.as_ref().map(|failure| failure.controller);
     let due = TlsDue { namespace: record.namespace.clone(), failed_on };
-    cx.txn.put(Table::TlsDue, row_keys::timed(record.indexed_at_ms, name.as_bytes()), cx.encode(&due));
-    cx.txn.put(Table::TlsNames, name.as_bytes().to_vec(), cx.encode(&record));
+    cx.put(Table::TlsDue, row_keys::timed(record.indexed_at_ms, name.as_bytes()), &due);
+    cx.put(Table::TlsNames, name, &record);
     wake(cx, Wakeup::Tls);
     Ok(())
 }
@@ -262,7 +262,7 @@ pub(super) fn bump_pems_revision(
     let mut settings = cx.view().tls_settings()?;
     settings.revision += 1;
     record.revision = settings.revision;
-    cx.txn.put(Table::TlsPems, record.revision.to_be_bytes().into(), cx.encode(&pems));
+    cx.put(Table::TlsPems, record.revision.to_be_bytes(), &pems);
     put_tls_settings(cx, &settings);
     Ok(())
 }

@@ -6,7 +6,6 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, name_of, row_keys, text,
 };
-use holdfast_types::time::ClusterTime;
 use std::collections::BTreeMap;
 
 /// Maximum number of due names that `CertificateReads::due_tls_names` reads and ranks.
@@ -14,12 +13,6 @@ const DUE_READ_MAX: usize = 100_000;
 
 #[ext(CertificateReads)]
 pub impl<R: ReadState> View<R> {
-    /// Converts cluster time to the leader's wall clock in Unix milliseconds, the same on all replicas.
-    fn tls_time_ms(&self, now_ms: u64) -> Result<u64, StateError> {
-        let wall = self.wall_clock()?.leaders_time(ClusterTime::from_ms(now_ms));
-        Ok(wall.map_or(now_ms, |wall| wall.wall_ms()))
-    }
-
     fn tls_settings(&self) -> Result<TlsSettings, StateError> {
         Ok(self.read(Table::Meta, row_keys::TLS)?.unwrap_or_default())
     }
@@ -30,8 +23,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns up to `limit` names after `after`, including retired names.
     fn tls_names(&self, after: &str, limit: usize) -> Result<Vec<(String, TlsName)>, StateError> {
-        let rows = self.0.scan(Table::TlsNames, &row_keys::after(after.into()), None, limit)?;
-        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+        self.records(Table::TlsNames, &row_keys::after(after.into()), None, limit, text)
     }
 
     /// Returns a name's certificates. Any change moves their row, so `record` must be of the same version.
@@ -52,9 +44,8 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the certificates of up to `limit` names that changed after revision `after`, with revisions.
     fn tls_changes(&self, after: u64, limit: usize) -> Result<Vec<(u64, TlsPems)>, StateError> {
-        let rows = self.0.scan(Table::TlsPems, &row_keys::after_time(after), None, limit)?;
-        let revision = |key: &[u8]| row_keys::split_token(key).ok_or_else(|| damaged("a key of tls_pems"));
-        rows.into_iter().map(|(key, pems)| Ok((revision(&key)?, decode(&pems)?))).collect()
+        let revision = |key: Vec<u8>| row_keys::split_token(&key).ok_or_else(|| damaged("a key of tls_pems"));
+        self.records(Table::TlsPems, &row_keys::after_time(after), None, limit, revision)
     }
 
     /// Returns true if the cluster orders a certificate for exactly `name`. Ignores operators' certificates.
@@ -67,7 +58,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns up to `limit` names for which `controller` should try to order a certificate at cluster time
     /// `now_ms`. Namespaces are served round-robin, and within each, failed names come last.
     fn due_tls_names(&self, now_ms: u64, controller: u64, limit: usize) -> Result<Vec<String>, StateError> {
-        let now_ms = self.tls_time_ms(now_ms)?;
+        let now_ms = self.leader_wall_ms(now_ms)?;
         let mut due = Vec::new();
         let mut collect = |entry: &[u8], value: &[u8]| -> Result<bool, StateError> {
             let TlsDue { namespace, failed_on } = decode(value)?;
@@ -95,6 +86,6 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn tls_orders(&self, row: &[u8]) -> Result<u64, StateError> {
-        Ok(self.number(Table::TlsOrders, row, "the number of a namespace's orders")?.unwrap_or(0))
+        self.count(Table::TlsOrders, row, "the number of a namespace's orders")
     }
 }

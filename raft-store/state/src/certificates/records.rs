@@ -1,10 +1,9 @@
-//! Records of TLS certificates and their orders. Times are on the clock of `CertificateReads::tls_time_ms`,
+//! Records of TLS certificates and their orders. Times are on the clock of `View::leader_wall_ms`,
 //! because a certificate also expires while cluster time stands still.
 
 use bincode::{Decode, Encode};
-use holdfast_tables::WEEK_MS;
-use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
+use holdfast_tables::{WEEK_MS, appended_field};
 use holdfast_types::SecretText;
 use std::collections::BTreeSet;
 

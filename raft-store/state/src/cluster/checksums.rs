@@ -76,13 +76,9 @@ pub fn compare(known: &ChecksumReports<'_>) -> Comparison {
         let all: BTreeSet<u64> = known.voters.iter().flatten().copied().collect();
         for id in all.difference(&differing) {
             match value_of(*id) {
-                Some(value) => {
-                    holders.entry(value).or_default().insert(*id);
-                }
-                None => {
-                    missing.insert(*id);
-                }
-            }
+                Some(value) => holders.entry(value).or_default().insert(*id),
+                None => missing.insert(*id),
+            };
         }
         let majority = holders.iter().find(|(_, ids)| is_majority(known.voters, |id| ids.contains(id)));
         match majority.map(|(value, _)| *value) {

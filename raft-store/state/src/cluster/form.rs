@@ -37,7 +37,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> CommandResul
         record.key_events_kept = restored.key_events_kept;
         let quarantine_ms = restored.quarantine_ms.max(restored.lease.expiry_ms);
         restored.acquisitions_from_ms = Some(cx.now_ms.saturating_add(quarantine_ms));
-        cx.txn.put(Table::Meta, row_keys::RESTORED.to_vec(), cx.encode(&restored));
+        cx.put(Table::Meta, row_keys::RESTORED, &restored);
     }
     put_cluster(cx, record);
     if let Some(digest) = &form.admin_digest {

@@ -15,7 +15,7 @@ pub(crate) fn apply_successor(cx: &mut Context, command: &SuccessorCommand) -> R
     }
     let changed = record != before;
     if changed {
-        cx.txn.put(Table::Meta, row_keys::SUCCESSORS.to_vec(), cx.encode(&record));
+        cx.put(Table::Meta, row_keys::SUCCESSORS, &record);
         cx.superseded_by = record.superseded_by;
     }
     Ok(Changed(changed))

@@ -6,7 +6,7 @@
 use super::strikes::strikes_for;
 use crate::backends::{BackendRecord, DroneReads};
 use crate::entry::{Changed, CommandResult, Context};
-use crate::files::{FileReads, UndoReads, begin_period, delete_undo, has_ended};
+use crate::files::{FileReads, UndoReads, begin_period, delete_undo};
 use crate::kept::end_back_off;
 use crate::templates::{
     KeyVersionReads, KeyVersions, STRIKES_MAX, Setback, TemplateReads, change_key_versions,
@@ -29,21 +29,21 @@ pub(crate) fn judge_first_start(
     let key = &backend.key;
     let opened = cx.view().files(key)?.filter(|record| record.generation.token == backend.token);
     let has_undo = cx.view().undo(key)?.is_some_and(|undo| undo.backend_id == id);
-    if has_undo && (backend.may_have_served() || (has_ended(backend) && opened.is_none())) {
+    if has_undo && (backend.may_have_served() || (backend.has_ended() && opened.is_none())) {
         delete_undo(cx, key);
     }
     if backend.may_have_served() {
         let Some(record) = opened else { return Ok(()) };
         // Record the version here too: at an older format level, opening the files did not record it.
         begin_period(cx, key, from, &record)?;
-        return change_key_versions(cx, key, note_served).map(drop);
+        return change_key_versions(cx, key, note_served);
     }
     let served = cx.view().key_versions_of(key, &from.name)?.and_then(|versions| versions.served());
     if !backend.has_failed() || served.is_none() {
         return Ok(());
     }
     if served == Some(from.version) {
-        return change_key_versions(cx, key, doubt_setback).map(drop);
+        return change_key_versions(cx, key, doubt_setback);
     }
     let is_current = cx.view().template(&from.name)?.is_some_and(|it| it.version == from.version);
     let drone = cx.view().known_drone(backend.drone.id)?;
@@ -64,7 +64,7 @@ pub(crate) fn judge_first_start(
         });
         setback.strikes = setback.strikes.saturating_add(strikes);
     };
-    change_key_versions(cx, key, add).map(drop)
+    change_key_versions(cx, key, add)
 }
 
 fn note_served(versions: &mut KeyVersions) {

@@ -9,11 +9,8 @@ use crate::templates::{
 };
 use holdfast_tables::{Table, count_down};
 
-pub(crate) fn put_template(cx: &mut Context, name: &str, template: &Template) -> CommandResult<Stored> {
-    put_current_version(cx, name, template, None)
-}
-
-fn put_current_version(
+/// Stores a template's new current version. `stands_for` is as in [`TemplateVersion::stands_for`].
+pub(crate) fn put_template(
     cx: &mut Context,
     name: &str,
     template: &Template,
@@ -34,7 +31,7 @@ fn put_current_version(
     let (first_version, kept_keys) =
         known.map_or((version, 0), |known| (known.first_version, known.kept_keys));
     let record = TemplateRecord { template: template.clone(), version, first_version, kept_keys };
-    cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
+    cx.put(Table::Templates, name, &record);
     Ok(Stored { version, kept_keys })
 }
 
@@ -78,5 +75,5 @@ pub(crate) fn roll_back(
         put_version(cx, name, from, &TemplateVersion { state, ..broken });
     }
     let stands_for = (kind == Rollback::SparesKeys).then(|| target.stands_for.unwrap_or(to));
-    put_current_version(cx, name, &target.template, stands_for)
+    put_template(cx, name, &target.template, stands_for)
 }

@@ -61,13 +61,11 @@ fn mark_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<
         format!("key {name:?} has token {} and its backend {}", key.token, backend.token)
     })?;
 
-    if backend.state().status() != BackendStatus::Terminated {
+    if !backend.has_ended() {
         let lost = BackendState::lost(backend.state().status());
         record_state(cx, id, &mut backend, lost)?;
         delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
-        let kind = TerminationKind::Hard;
-        let reason = TerminationReason::KeyExpired;
-        queue_terminate(cx, id, &mut backend, kind, reason)?;
+        queue_terminate(cx, id, &mut backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
     }
     index_terminated(cx, id, &backend);
     put_backend(cx, id, &mut backend);

@@ -9,9 +9,8 @@ use crate::backends::{
 };
 use crate::entry::{Context, SPAWN_SUB};
 use crate::files::CodeReads;
-use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, row_keys};
-use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
+use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_types::{TerminationKind, TerminationReason};
 
 pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), StateError> {
     let drone_id = listed.drone_id;
@@ -41,7 +40,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
         }
         let kill = is_leaving.then_some((TerminationKind::Hard, TerminationReason::KeyExpired));
         if let Some((kind, reason)) = kill.or(backend.termination_asked)
-            && backend.state().status() != BackendStatus::Terminated
+            && !backend.has_ended()
             && queue_terminate(cx, id, &mut backend, kind, reason)?
         {
             put_backend(cx, id, &mut backend);
@@ -73,7 +72,7 @@ fn handle_absent(
     if backend.drone.id != drone_id
         || backend.token != token
         || token >= drone.session.registered_index
-        || backend.state().status() == BackendStatus::Terminated
+        || backend.has_ended()
         || backend.drone.presence == Presence::Leaving
     {
         return Ok(());
@@ -104,11 +103,8 @@ fn redirect_spawn(
     id: &str,
     backend: &BackendRecord,
 ) -> Result<bool, StateError> {
-    let row_key = (backend.token, SPAWN_SUB);
-    let Some(bytes) = cx.txn.get(Table::Actions, &row_keys::action(drone_id, row_key.0, row_key.1))? else {
-        return Ok(false);
-    };
-    let mut record: ActionRecord = decode(&bytes)?;
+    let row = row_keys::action(drone_id, backend.token, SPAWN_SUB);
+    let Some(mut record) = cx.view().read::<ActionRecord>(Table::Actions, &row)? else { return Ok(false) };
     let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
         return Ok(false);
     };
@@ -126,6 +122,6 @@ fn redirect_spawn(
         return Ok(false);
     }
     *target = SpawnTarget::Incarnation(drone.incarnation.clone());
-    put_action(cx, drone_id, row_key, &record);
+    put_action(cx, drone_id, (backend.token, SPAWN_SUB), &record);
     Ok(true)
 }

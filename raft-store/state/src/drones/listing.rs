@@ -88,8 +88,7 @@ impl Listing {
                 continue;
             };
             self.absent.remove(&item.backend);
-            let must_end = backend.state().status() == BackendStatus::Terminated
-                || backend.drone.presence == Presence::Leaving;
+            let must_end = backend.has_ended() || backend.drone.presence == Presence::Leaving;
             if must_end && !has_ended {
                 if self.may_resume && backend.drone.presence == Presence::Leaving {
                     self.ending.push(item.backend.clone());
@@ -112,15 +111,12 @@ impl Listing {
     pub fn finish(self) -> Differences {
         let part = || Listed { drone_id: self.drone_id, session: self.session.clone(), ..Listed::default() };
         let absent: Vec<_> = self.absent.into_iter().collect();
-        let mut entries: Vec<Listed> = Vec::new();
-        entries
-            .extend(absent.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { absent: ids.to_vec(), ..part() }));
-        entries.extend(
-            self.ending.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { ending: ids.to_vec(), ..part() }),
-        );
-        entries.extend(
-            self.received.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { received: ids.to_vec(), ..part() }),
-        );
+        let absent = absent.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { absent: ids.into(), ..part() });
+        let ending =
+            self.ending.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { ending: ids.into(), ..part() });
+        let received =
+            self.received.chunks(LISTED_PER_ENTRY_MAX).map(|ids| Listed { received: ids.into(), ..part() });
+        let mut entries: Vec<Listed> = absent.chain(ending).chain(received).collect();
         let last = entries.pop().unwrap_or_else(part);
         entries.push(Listed { last: true, ..last });
         Differences { entries, not_held: self.not_held }

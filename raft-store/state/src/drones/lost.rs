@@ -18,8 +18,7 @@ use super::limits::{LOST_BACKENDS_PER_ENTRY_MAX, LOST_DRONES_MAX, LOST_INCARNATI
 use crate::backends::{BackendReads, DroneReads, DroneRecord, LostDroneRecord, put_drone};
 use crate::entry::{Changed, CommandResult, Context, Drained, PlatformState, Refusal, Wakeup, wake};
 use crate::files::{Departure, stop_awaiting};
-use holdfast_keys::Platform;
-use holdfast_keys::{KeyReads, release};
+use holdfast_keys::{KeyReads, Platform, release};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 
 pub(crate) fn declare_drone_lost(
@@ -112,6 +111,6 @@ fn put_lost_drone(
             cx.txn.delete(Table::LostDrones, oldest);
         }
     }
-    cx.txn.put(Table::LostDrones, row_key, cx.encode(lost));
+    cx.put(Table::LostDrones, row_key, lost);
     Ok(())
 }

@@ -6,9 +6,9 @@ use super::lost::refuse_lost;
 use crate::backends::{
     ActionReads, ActionRecord, BackendReads, BackendRecord, DroneReads, DroneRecord, DroneSession,
     HEARD_REINDEX_MS, HeartbeatRecord, PendingAction, Presence, SpawnTarget, actions_changed,
-    backend_changed, delete_action, index_drone, put_action, put_backend, put_drone,
+    backend_changed, delete_action, drone_of_session, index_drone, put_action, put_backend, put_drone,
 };
-use crate::entry::{CommandResult, Context, Drained, Refusal, Registered, Wakeup, full, wake};
+use crate::entry::{CommandResult, Context, Drained, Refusal, Registered, Wakeup, check_size, full, wake};
 use crate::files::{Departure, stop_awaiting};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, damaged, each_row, row_keys};
@@ -171,14 +171,9 @@ fn may_repeat(
 }
 
 pub(crate) fn record_heartbeats(cx: &mut Context, items: &[HeartbeatItem]) -> CommandResult<()> {
-    if items.len() > HEARTBEATS_PER_ENTRY_MAX {
-        return Err(full("the number of heartbeats in one entry"));
-    }
+    check_size(items.len(), HEARTBEATS_PER_ENTRY_MAX, "the number of heartbeats in one entry")?;
     for item in items {
-        let Some(mut drone) = cx.view().drone(item.drone_id)? else { continue };
-        if drone.session.id != item.session {
-            continue;
-        }
+        let Some(mut drone) = drone_of_session(cx, item.drone_id, &item.session)? else { continue };
         if drone.heartbeat.is_none() {
             // Wake the session: actions are held back until the first heartbeat (`ActionReads::due_actions`).
             actions_changed(cx, item.drone_id);
@@ -225,10 +220,7 @@ pub(crate) fn drain_drone(
 }
 
 pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> Result<(), StateError> {
-    if let Some(mut drone) = cx.view().drone(drone_id)?
-        && drone.session.id == session
-        && !drone.stopping
-    {
+    if let Some(mut drone) = drone_of_session(cx, drone_id, session)?.filter(|drone| !drone.stopping) {
         drone.stopping = true;
         put_drone(cx, drone_id, &drone);
     }

@@ -73,8 +73,7 @@ fn report_one(
         backend.drone.presence = Presence::Expected;
         backend_changed(cx, id);
     }
-    let has_ended = backend.state().status() == BackendStatus::Terminated;
-    let must_end = is_alive && (has_ended || backend.drone.presence == Presence::Leaving);
+    let must_end = is_alive && (backend.has_ended() || backend.drone.presence == Presence::Leaving);
     // Queue the kill order, so that it reaches the drone even if this session breaks first.
     let is_asked =
         must_end && queue_terminate(cx, id, backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
@@ -121,8 +120,7 @@ fn correct_lost(
 
 /// Frees a terminated backend's key, or marks the backend as leaving if a process of it might still run.
 fn release_key_of(cx: &mut Context, id: &str, backend: &mut BackendRecord) -> Result<(), StateError> {
-    let is_unknown =
-        matches!(backend.state(), BackendState::Terminated { reason: Some(TerminationReason::Lost), .. });
+    let is_unknown = backend.lost_at_ms().is_some();
     if backend.drone.spawn_repeated || (backend.drone.data_id.is_none() && is_unknown) {
         return mark_leaving(cx, id, backend);
     }

@@ -29,12 +29,12 @@ impl PlatformState {
 }
 
 pub(crate) fn put_cluster(cx: &mut Context, record: ClusterRecord) {
-    cx.txn.put(Table::Meta, row_keys::CLUSTER.to_vec(), cx.encode(&record));
+    cx.put(Table::Meta, row_keys::CLUSTER, &record);
     cx.cluster = Some(record);
 }
 
 pub(crate) fn put_checksums(cx: &mut Context, record: ChecksumsRecord) {
-    cx.txn.put(Table::Meta, row_keys::CHECKSUMS.to_vec(), cx.encode(&record));
+    cx.put(Table::Meta, row_keys::CHECKSUMS, &record);
     cx.checksums = record;
 }
 

@@ -56,7 +56,7 @@ pub(crate) fn remember_response(
     let record =
         IdempotencyRecord { body_digest, expires_at_ms, index: cx.at.index, outcome: outcome.clone() };
     cx.txn.put(Table::IdempotencyExpiry, row_keys::timed(expires_at_ms, name), Vec::new());
-    cx.txn.put(Table::Idempotency, name.to_vec(), cx.encode(&record));
+    cx.put(Table::Idempotency, name, &record);
     Ok(())
 }
 

@@ -20,4 +20,4 @@ pub use wakeup::Wakeup;
 pub(crate) use context::{Context, PlatformState, SPAWN_SUB, put_checksums, put_cluster, take_due, wake};
 pub(crate) use extensible::{Extensible, decode_optional, encode_with_mask, extensible, is_set, mask_of};
 pub(crate) use idempotency::{forget_response, record_name, remember_response, sweep_idempotency};
-pub(crate) use results::full;
+pub(crate) use results::{check_size, full};

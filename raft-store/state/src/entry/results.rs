@@ -32,6 +32,11 @@ pub(crate) fn full(what: impl Into<String>) -> CommandError {
     Refusal::Full(what.into()).into()
 }
 
+/// Refuses a command that has more than `max` items. `what` names the limit.
+pub(crate) fn check_size(items: usize, max: usize, what: &str) -> CommandResult<()> {
+    if items > max { Err(full(what)) } else { Ok(()) }
+}
+
 /// Separates a refusal from a [`StateError`], for a caller that continues after a refusal.
 pub fn catch_refusal<T>(result: CommandResult<T>) -> Result<Result<T, Refusal>, StateError> {
     match result {

@@ -87,7 +87,7 @@ pub(crate) fn record_backup(
     let mut record = before.clone();
     record.change(target, wall_ms, change);
     if record != before {
-        cx.txn.put(Table::Meta, row_keys::BACKUPS.to_vec(), cx.encode(&record));
+        cx.put(Table::Meta, row_keys::BACKUPS, &record);
     }
     Ok(Changed(record != before))
 }

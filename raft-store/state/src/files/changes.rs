@@ -11,7 +11,7 @@ use super::versions::update_versions;
 use super::writes::{bytes, put_files, put_store};
 use crate::backends::{BackendReads, DroneReads};
 use crate::entry::{CommandResult, Context, FilesVerdict, Wakeup, full, wake};
-use holdfast_keys::{KeyChange, KeyHolder, KeyReads, record_event};
+use holdfast_keys::{KeyChange, KeyHolder, record_event};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES;
 use holdfast_types::KeyConfig;
@@ -112,7 +112,7 @@ fn change_context(
         data_id: data_id.clone(),
         since_ms: now_ms,
     });
-    let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms);
+    let held = view.held_key(key, now_ms)?;
     let mut ttl_ms = lease.expiry_ms;
     let holding = match held.as_ref().map(|held| (held.token, &held.holder)) {
         Some((token, KeyHolder::Backend { id, .. })) => {

@@ -10,7 +10,7 @@ use super::changes::{OnChange, change_files};
 use super::commands::CheckpointAction;
 use super::copies::{is_built_in, require_save};
 use super::copy_reads::CopyReads;
-use super::history::{is_reserved, leader_wall_ms};
+use super::history::is_reserved;
 use super::last_saves::{exempt_saves, head_to_keep};
 use super::limits::{ASKED_SAVES_MAX, RESTORE_PAUSE_MS};
 use super::reads::FileReads;
@@ -117,7 +117,8 @@ pub(super) fn apply_checkpoint(
             return Err(Refusal::Held { holder: RESERVED_BY.to_owned() }.into());
         }
         CheckpointAction::KeepHead => {
-            keep_head(&mut record, store.epoch, leader_wall_ms(cx)?, &exempt_saves(cx, key)?)
+            let wall_ms = cx.view().leader_wall_ms(cx.now_ms)?;
+            keep_head(&mut record, store.epoch, wall_ms, &exempt_saves(cx, key)?);
         }
         CheckpointAction::Forget(name) => {
             if record.checkpoints.saves.remove(name).is_some() {

@@ -20,7 +20,6 @@ use crate::backends::BackendRecord;
 use crate::entry::{CommandResult, Context, FilesVerdict, Refusal, full};
 use crate::templates::Template;
 use holdfast_tables::{StateError, Table, count_down, row_keys};
-use holdfast_types::BackendStatus;
 use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Pause, ReplicaId, SaveFormat, Verdict, code_key,
 };
@@ -113,16 +112,11 @@ pub(crate) fn end_code_upload(cx: &mut Context, template: &str) -> Result<(), St
 pub(crate) fn count_code_backend(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
     let Some((template, id)) = backend.template_name().zip(backend.code) else { return Ok(()) };
     let mut count = cx.view().code_backends(template, id)?;
-    if backend.state().status() == BackendStatus::Terminated {
+    if backend.has_ended() {
         count_down(&mut count, "backends with one code")?;
     } else {
         count += 1;
     }
-    let row = row_keys::pair(template, &id.to_string());
-    if count == 0 {
-        cx.txn.delete(Table::CodeBackends, row);
-    } else {
-        cx.txn.put(Table::CodeBackends, row, count.to_be_bytes().to_vec());
-    }
+    cx.put_count(Table::CodeBackends, row_keys::pair(template, &id.to_string()), count);
     Ok(())
 }

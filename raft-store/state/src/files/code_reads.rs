@@ -24,7 +24,7 @@ pub impl<R: ReadState> View<R> {
 
     fn code_backends(&self, template: &str, id: SaveId) -> Result<u64, StateError> {
         let row = row_keys::pair(template, &id.to_string());
-        Ok(self.number(Table::CodeBackends, &row, "a number of backends")?.unwrap_or(0))
+        self.count(Table::CodeBackends, &row, "a number of backends")
     }
 
     /// Returns the generation of the only upload or deletion that can still be committed to `record`.

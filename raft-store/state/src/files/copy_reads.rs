@@ -1,10 +1,9 @@
 //! Reads the saves that the replicas of the built-in store are required to have.
 
-use super::reads::{FileReads, key_of};
+use super::reads::FileReads;
 use super::records::{ReplicasRecord, RequiredSave};
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::CLUSTER_STORE;
 
@@ -41,19 +40,13 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<Vec<(KeyConfig, RequiredSave)>, StateError> {
         let start =
             after.map(|key| row_keys::after(row_keys::pair(&key.namespace, &key.name))).unwrap_or_default();
-        let rows = self.0.scan(Table::RequiredSaves, &start, None, limit)?;
-        rows.iter().map(|(row, required)| Ok((key_of(row)?, decode(required)?))).collect()
+        self.records(Table::RequiredSaves, &start, None, limit, key_of)
     }
 
     /// Returns up to `limit` keys whose required save last changed after log index `index`, each with the
     /// index of its change, earliest first. A key that changes again moves to the end.
     fn saved_after(&self, index: u64, limit: usize) -> Result<Vec<(u64, KeyConfig)>, StateError> {
-        let rows = self.0.scan(
-            Table::RequiredSaveLog,
-            &row_keys::timed(index.saturating_add(1), &[]),
-            None,
-            limit,
-        )?;
+        let rows = self.0.scan(Table::RequiredSaveLog, &row_keys::after_time(index), None, limit)?;
         let split = |entry: &[u8]| {
             let (index, row) =
                 row_keys::split_timed(entry).ok_or_else(|| damaged("an entry of required_save_log"))?;

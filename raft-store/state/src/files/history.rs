@@ -5,24 +5,16 @@ use super::limits::ASKED_SAVE_KEPT_MS;
 use super::records::{RESERVED_BY, TENANTS_PROGRAM};
 use crate::backends::BackendReads;
 use crate::entry::Context;
-use holdfast_keys::{KeyHolder, KeyReads};
+use holdfast_keys::KeyHolder;
 use holdfast_tables::StateError;
 use holdfast_tables::codec::FORMAT_LEVEL_OWNED_FILES;
 use holdfast_tables::old_levels::FORMAT_LEVEL_CHECKPOINTS;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{CODE_NAMESPACE, FilesChange, FilesRecord, Save, SaveKind, is_unnamed};
-use holdfast_types::time::{ClusterTime, WallTime};
-
-/// Returns the leader's wall-clock time, by which saves are dated. Cluster time lags behind it.
-pub(super) fn leader_wall_ms(cx: &Context) -> Result<u64, StateError> {
-    let now = cx.view().wall_clock()?.leaders_time(ClusterTime::from_ms(cx.now_ms));
-    Ok(now.map_or(cx.now_ms, WallTime::wall_ms))
-}
 
 pub(super) fn is_reserved(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
-    let held = cx.view().key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > cx.now_ms);
-    Ok(held
-        .is_some_and(|held| matches!(&held.holder, KeyHolder::Program { name, .. } if name == RESERVED_BY)))
+    let holder = cx.view().held_key(key, cx.now_ms)?.map(|held| held.holder);
+    Ok(matches!(holder, Some(KeyHolder::Program { name, .. }) if name == RESERVED_BY))
 }
 
 /// Expires checkpoints and updates the owning template, after `change` turned `before` into `record`.
@@ -41,7 +33,8 @@ pub(super) fn update_checkpoints(
     }
     let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
     if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
-        let oldest_ms = leader_wall_ms(cx)?.saturating_sub(ASKED_SAVE_KEPT_MS);
+        // Saves are dated by the leader's wall clock, which cluster time lags behind.
+        let oldest_ms = cx.view().leader_wall_ms(cx.now_ms)?.saturating_sub(ASKED_SAVE_KEPT_MS);
         let mut needed = exempt_saves(cx, key)?;
         needed.extend(record.head_id());
         let is_kept = |save: &Save| save.as_of_ms >= oldest_ms || needed.contains(&save.id);

@@ -42,7 +42,7 @@ pub(super) fn keep_last_save(
         kept.push(last);
         saves.entry(save.id.to_string()).or_insert(save);
     };
-    change_key_versions(cx, key, keep).map(drop)
+    change_key_versions(cx, key, keep)
 }
 
 /// Pins the save that would undo a new backend's start, once that backend has saved. Unpins it when the files

@@ -36,7 +36,6 @@ pub(crate) use apply::{apply_files, apply_replicas};
 pub(crate) use backups::record_backup;
 pub(crate) use code::{check_code, count_code_backend, end_code_upload};
 pub(crate) use copies::set_voters;
-pub(crate) use reads::key_of;
 pub(crate) use stores::{Departure, stop_awaiting};
-pub(crate) use undo::{changed_at_ms, delete_undo, has_ended, put_undo, undo_for};
+pub(crate) use undo::{delete_undo, put_undo, undo_for};
 pub(crate) use versions::begin_period;

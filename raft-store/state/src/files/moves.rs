@@ -6,8 +6,8 @@ use super::reads::FileReads;
 use super::records::{FilesStoreRecord, RequiredSave};
 use super::undo::lasting_undo_point;
 use super::writes::{bytes, put_files, put_store};
+use crate::backends::BackendReads;
 use crate::entry::{Accepted, Context, FilesVerdict};
-use holdfast_keys::KeyReads;
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UNSAVED_MOVES;
 use holdfast_types::KeyConfig;
@@ -33,7 +33,7 @@ pub(super) fn move_files(
         Some(source) if source.epoch < store.epoch && before.store == from => source,
         _ => return respond(Verdict::Fenced, before),
     };
-    let is_held = cx.view().key(&key.namespace, &key.name)?.is_some_and(|it| it.expires_at_ms > cx.now_ms);
+    let is_held = cx.view().held_key(key, cx.now_ms)?.is_some();
     let may_stay_open = cx.format_level >= FORMAT_LEVEL_UNSAVED_MOVES && before.is_current(source.epoch);
     // Do not move while a failed start's writes still have to be undone. The undo is valid only in its epoch.
     let awaits_undo = lasting_undo_point(cx, key)?.is_some();

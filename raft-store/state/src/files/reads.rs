@@ -2,17 +2,10 @@ use super::limits::FILES_STORES_MAX;
 use super::records::FilesStoreRecord;
 use crate::backends::{BackendRecord, DroneReads, DroneRecord};
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES};
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
-
-pub(crate) fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
-    let (namespace, name) =
-        row_keys::split_pair(row).ok_or_else(|| damaged("a key of the tables of files"))?;
-    Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
-}
 
 #[ext(FileReads)]
 pub impl<R: ReadState> View<R> {
@@ -28,8 +21,7 @@ pub impl<R: ReadState> View<R> {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<(KeyConfig, FilesRecord)>, StateError> {
-        let rows = self.0.scan(Table::Files, start, end, limit)?;
-        rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
+        self.records(Table::Files, start, end, limit, key_of)
     }
 
     /// Returns up to `limit` keys with unsaved or damaged files, each with the data id of the drone that has
@@ -44,7 +36,7 @@ pub impl<R: ReadState> View<R> {
         let rows = self.0.scan(Table::FilesHomes, &start, end.as_deref(), limit)?;
         let split = |row: &[u8]| {
             let (home, key) = row_keys::split_pair(row).ok_or_else(|| damaged("an entry of files_homes"))?;
-            Ok((home.to_owned(), key_of(key.as_bytes())?))
+            Ok((home.to_owned(), key_of(key)?))
         };
         rows.iter().map(|(row, _)| split(row)).collect()
     }

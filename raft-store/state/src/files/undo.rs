@@ -19,13 +19,12 @@ use crate::backends::{BackendReads, BackendRecord, BackendTemplate};
 use crate::entry::Context;
 use crate::templates::{KeyVersionReads, Template, TemplateReads, VersionReads};
 use easy_ext::ext;
-use holdfast_keys::KeyReads;
-use holdfast_tables::codec::{FORMAT_LEVEL_LASTING_UNDOS, decode};
+use holdfast_tables::codec::FORMAT_LEVEL_LASTING_UNDOS;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_UNDO};
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
+use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Generation, HomeState, SaveId, SaveKind, SaveProblemKind};
 use holdfast_types::run_options::ReadyCheck;
-use holdfast_types::{BackendStatus, KeyConfig};
 
 /// An undo whose save is ready to be restored by a drone.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,13 +49,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns up to `limit` rows of `undos` from the row key `start`, including void undos.
     fn undos(&self, start: &[u8], limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
-        let decoded = |(row, undo): &(Vec<u8>, Vec<u8>)| {
-            let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("a key of undos"))?;
-            let key =
-                KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
-            Ok((key, decode(undo)?))
-        };
-        self.0.scan(Table::Undos, start, None, limit)?.iter().map(decoded).collect()
+        self.records(Table::Undos, start, None, limit, key_of)
     }
 
     fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
@@ -80,7 +73,7 @@ pub impl<R: ReadState> View<R> {
         let has_opened = record.generation == undo.generation;
         let is_needed = match &backend {
             Some(backend) => {
-                let may_still_open = !has_ended(backend) && record.generation < undo.generation;
+                let may_still_open = !backend.has_ended() && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
             // The backend's record is gone. Had it served, its undo would have been deleted, except below
@@ -99,9 +92,9 @@ pub impl<R: ReadState> View<R> {
     fn due_undo(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<DueUndo>, StateError> {
         let Some(undo) = self.undo(key)? else { return Ok(None) };
         let Some((backend, record)) = self.undo_subject(key, &undo)? else { return Ok(None) };
-        let is_held = self.key(&key.namespace, &key.name)?.is_some_and(|held| held.expires_at_ms > now_ms);
+        let is_held = self.held_key(key, now_ms)?.is_some();
         let may_write = match &backend {
-            Some(backend) => !has_ended(backend) || self.is_being_saved(&record, backend, now_ms)?,
+            Some(backend) => !backend.has_ended() || self.is_being_saved(&record, backend, now_ms)?,
             None => false,
         };
         if is_held || may_write {
@@ -134,7 +127,7 @@ pub impl<R: ReadState> View<R> {
         let ttl_ms = self.cluster()?.map_or(0, |cluster| cluster.lease.or_ttl(last.ttl_ms).expiry_ms);
         Ok(record.is_open
             && (record.save_problem.is_none() || record.has_save_problem(SaveProblemKind::Pending))
-            && (!has_ended(last) || now_ms < changed_at_ms(last).saturating_add(TRIAL_SAVE_WAIT_MS))
+            && (!last.has_ended() || now_ms < last.changed_at_ms().saturating_add(TRIAL_SAVE_WAIT_MS))
             && self.home_state(record, ttl_ms, now_ms)? == HomeState::Present)
     }
 }
@@ -215,19 +208,11 @@ pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result
         }
     }
     if others < UNDOS_MAX {
-        cx.txn.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), cx.encode(undo));
+        cx.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), undo);
     }
     Ok(())
 }
 
 pub(crate) fn delete_undo(cx: &mut Context, key: &KeyConfig) {
     cx.txn.delete(Table::Undos, row_keys::pair(&key.namespace, &key.name));
-}
-
-pub(crate) fn changed_at_ms(backend: &BackendRecord) -> u64 {
-    backend.history.last().map_or(0, |(at_ms, _)| *at_ms)
-}
-
-pub(crate) fn has_ended(backend: &BackendRecord) -> bool {
-    backend.state().status() == BackendStatus::Terminated
 }

@@ -92,7 +92,7 @@ pub(crate) fn begin_period(
         }
         versions.begin(period);
     };
-    change_key_versions(cx, key, begin).map(drop)
+    change_key_versions(cx, key, begin)
 }
 
 /// Updates the version history after the files were replaced. A restore brings back its save's version.
@@ -105,7 +105,7 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
     let undo = undo.filter(|undo| undo.restoring_token() == save.id.generation.token);
     let source = match (save.kind, &undo) {
         (SaveKind::Delete, _) => {
-            return change_key_versions(cx, key, |versions| *versions = KeyVersions::default()).map(drop);
+            return change_key_versions(cx, key, |versions| *versions = KeyVersions::default());
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
             // Skip the template version whose start is undone. The exception is a rollback's copy of the
@@ -132,5 +132,5 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             versions.setback = None;
         }
     };
-    change_key_versions(cx, key, restore).map(drop)
+    change_key_versions(cx, key, restore)
 }

@@ -19,7 +19,7 @@ pub(super) fn bytes(record: &FilesRecord) -> u64 {
 }
 
 pub(super) fn put_store(cx: &mut Context, url: &str, store: &FilesStoreRecord) {
-    cx.txn.put(Table::FilesStores, url.into(), cx.encode(store));
+    cx.put(Table::FilesStores, url, store);
 }
 
 pub(super) fn put_files(
@@ -35,5 +35,5 @@ pub(super) fn put_files(
     for (table, entry) in index_entries(record, &row) {
         cx.txn.put(table, entry, Vec::new());
     }
-    cx.txn.put(Table::Files, row, cx.encode(record));
+    cx.put(Table::Files, row, record);
 }

@@ -1,6 +1,5 @@
 use super::records::HostRecord;
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
 
 #[ext(HostReads)]
@@ -10,7 +9,6 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn hosts(&self, after: &str, limit: usize) -> Result<Vec<(String, HostRecord)>, StateError> {
-        let rows = self.0.scan(Table::Hosts, &row_keys::after(after.into()), None, limit)?;
-        rows.into_iter().map(|(host, record)| Ok((text(host)?, decode(&record)?))).collect()
+        self.records(Table::Hosts, &row_keys::after(after.into()), None, limit, text)
     }
 }

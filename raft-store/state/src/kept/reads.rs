@@ -1,8 +1,7 @@
 use super::records::{KeyRules, StartQueue};
 use crate::templates::TemplateReads;
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
 use holdfast_types::KeyConfig;
 
 #[ext(KeptReads)]
@@ -13,16 +12,13 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns up to `limit` kept or suspended keys. `after` is the row key of the previous page's last key.
     fn keys_with_rules(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
-        let rows = self.0.scan(Table::KeyRules, &row_keys::after(after.to_vec()), None, limit)?;
-        rows.into_iter()
-            .map(|(key, rules)| {
-                let (namespace, name) =
-                    row_keys::split_pair(&key).ok_or_else(|| damaged("a key of key_rules"))?;
-                let rules: KeyRules = decode(&rules)?;
-                let tag = rules.keep.as_ref().map(|keep| keep.tag.clone()).unwrap_or_default();
-                Ok((KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag }, rules))
-            })
-            .collect()
+        let start = row_keys::after(after.to_vec());
+        let mut found: Vec<(KeyConfig, KeyRules)> =
+            self.records(Table::KeyRules, &start, None, limit, key_of)?;
+        for (key, rules) in &mut found {
+            key.tag = rules.keep.as_ref().map(|keep| keep.tag.clone()).unwrap_or_default();
+        }
+        Ok(found)
     }
 
     /// Returns the templates that have keys waiting in `queue`.

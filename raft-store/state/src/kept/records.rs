@@ -1,6 +1,5 @@
 use bincode::{Decode, Encode};
-use holdfast_tables::appended_field;
-use holdfast_tables::{Table, row_keys};
+use holdfast_tables::{Table, appended_field, row_keys};
 
 appended_field!(KeyRules, is_by_alarm: bool);
 

@@ -71,13 +71,9 @@ pub(crate) fn change_rules(
             cx.view().template(template)?.ok_or_else(|| damaged("a kept key has no template"))?;
         record.kept_keys = record.kept_keys.saturating_add_signed(by);
         counts.kept_keys = counts.kept_keys.saturating_add_signed(by);
-        cx.txn.put(Table::Templates, template.as_bytes().to_vec(), cx.encode(&record));
+        cx.put(Table::Templates, template.as_str(), &record);
     }
-    if new == KeyRules::default() {
-        cx.txn.delete(Table::KeyRules, row);
-    } else {
-        cx.txn.put(Table::KeyRules, row, cx.encode(&new));
-    }
+    cx.put_or_delete(Table::KeyRules, row, (new != KeyRules::default()).then_some(&new));
     put_counts(cx, &counts);
     Ok(Changed(true))
 }

@@ -2,7 +2,7 @@
 
 use super::records::KeySettings;
 use easy_ext::ext;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::KeyConfig;
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn settings_bytes(&self, row: &[u8]) -> Result<u64, StateError> {
-        Ok(self.number(Table::SettingsBytes, row, "the size of keys' settings")?.unwrap_or(0))
+        self.count(Table::SettingsBytes, row, "the size of keys' settings")
     }
 
     /// Returns up to `limit` known keys whose [`holdfast_tables::row_keys::pair`] is in `start..end`.
@@ -32,10 +32,6 @@ pub impl<R: ReadState> View<R> {
         for table in TABLES_OF_KEYS {
             found.extend(self.0.scan(table, start, end, limit)?.into_iter().map(|(row, _)| row));
         }
-        let key_of = |row: &Vec<u8>| {
-            let (namespace, name) = row_keys::split_pair(row).ok_or_else(|| damaged("the name of a key"))?;
-            Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
-        };
         found.iter().take(limit).map(key_of).collect()
     }
 }

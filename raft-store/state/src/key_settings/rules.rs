@@ -82,20 +82,13 @@ fn change_settings(
         sums.push((sum_row, sum));
     }
     for (sum_row, sum) in sums {
-        match sum {
-            0 => cx.txn.delete(Table::SettingsBytes, sum_row),
-            _ => cx.txn.put(Table::SettingsBytes, sum_row, sum.to_be_bytes().into()),
-        }
+        cx.put_count(Table::SettingsBytes, sum_row, sum);
     }
     for host in old.hosts.difference(&new.hosts) {
         cx.txn.delete(Table::Hosts, host.as_bytes().to_vec());
         reschedule_tls_name(cx, host)?;
     }
-    if new == KeySettings::default() {
-        cx.txn.delete(Table::KeySettings, row);
-    } else {
-        cx.txn.put(Table::KeySettings, row, cx.encode(&new));
-    }
+    cx.put_or_delete(Table::KeySettings, row, (new != KeySettings::default()).then_some(&new));
     Ok(Changed(true))
 }
 
@@ -108,7 +101,7 @@ fn add_host(cx: &mut Context, host: &str, record: &HostRecord) -> CommandResult<
     }
     let add = |settings: &mut KeySettings| _ = settings.hosts.insert(host.to_owned());
     change_settings(cx, &key.namespace, &key.name, add)?;
-    cx.txn.put(Table::Hosts, host.as_bytes().to_vec(), cx.encode(record));
+    cx.put(Table::Hosts, host, record);
     retry_tls_name(cx, host)?;
     Ok(Changed(known.as_ref() != Some(record)))
 }

@@ -3,12 +3,11 @@
 //! The order of variants and fields is the log's format. [`holdfast_tables::codec`] says how to change it.
 
 use crate::alarms::AlarmCommand;
-use crate::backends::{Spawn, has_isolation_fields, needs_paged_saves};
+use crate::backends::Spawn;
 use crate::certificates::TlsCommand;
 use crate::cluster::{FormCluster, SuccessorCommand};
 use crate::drones::{FromDrone, HeartbeatItem, RegisterDrone};
-use crate::entry::Extensible;
-use crate::entry::Idempotency;
+use crate::entry::{Extensible, Idempotency};
 use crate::files::{BackupChange, CheckpointAction, FilesAction, FilesCommand, ReplicasCommand};
 use crate::key_settings::KeySettingsCommand;
 use crate::machines::MachineCommand;
@@ -295,19 +294,9 @@ impl Command {
             }
             Self::Start(start) => start.level().max(FORMAT_LEVEL_TEMPLATES),
             Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
-                if condition.mounts_code =>
+                if let Some(level) = condition_level(condition) =>
             {
-                FORMAT_LEVEL_CODE
-            }
-            Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
-                if has_isolation_fields(condition) =>
-            {
-                FORMAT_LEVEL_ISOLATION
-            }
-            Self::RegisterDrone(RegisterDrone { condition, .. }) | Self::DroneCondition { condition, .. }
-                if needs_paged_saves(condition) =>
-            {
-                FORMAT_LEVEL_PAGED_SAVES
+                level
             }
             // The encoding of format levels 1 and 2 cannot hold a digest without `own_leases`.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
@@ -428,6 +417,18 @@ impl Command {
             _ => None,
         }
     }
+}
+
+/// Returns the format level of the newest field that is set in `condition`, if any is newer than the type.
+fn condition_level(condition: &DroneCondition) -> Option<u32> {
+    if condition.mounts_code {
+        return Some(FORMAT_LEVEL_CODE);
+    }
+    if condition.isolates_backends || !condition.public_addresses.is_empty() {
+        return Some(FORMAT_LEVEL_ISOLATION);
+    }
+    let files = condition.files.as_ref()?;
+    (**files != files.without_level_4_fields()).then_some(FORMAT_LEVEL_PAGED_SAVES)
 }
 
 /// A sweep of expired keys and old records. Keys that are renewed in rounds expire without being listed here.

@@ -17,7 +17,7 @@ use crate::drones::{
     BATCH_ITEMS_MAX, FromDrone, apply_listed, declare_drone_lost, drain_drone, enforce_time_limits,
     note_stopping, record_activity, record_heartbeats, register_drone, report_states, undo_drone_lost,
 };
-use crate::entry::{Changed, CommandResult, Context, Outcome, WasHeld, catch_refusal, full};
+use crate::entry::{Changed, CommandResult, Context, Outcome, WasHeld, catch_refusal, check_size};
 use crate::files::{apply_files, apply_replicas, record_backup};
 use crate::kept::keep_key;
 use crate::key_settings::apply_key_settings;
@@ -41,7 +41,7 @@ fn run_rule(cx: &mut Context, command: &Command) -> CommandResult<Outcome> {
         Command::FormCluster(form) => form_cluster(cx, form)?.into(),
         Command::Acquire(acquire) => acquire_for_backend(cx, acquire, None, StartCause::Connect)?.into(),
         Command::Start(start) => start_template(cx, start)?.into(),
-        Command::PutTemplate { name, template } => put_template(cx, name, template)?.into(),
+        Command::PutTemplate { name, template } => put_template(cx, name, template, None)?.into(),
         Command::TryTemplate { name, template, key, watch_ms } => {
             try_template(cx, name, template, key.clone(), *watch_ms)?.into()
         }
@@ -126,15 +126,14 @@ fn note_wall_clock(cx: &mut Context, wall_ms: u64) -> Result<Changed, StateError
     let mut record = cx.view().wall_clock()?;
     let is_new = record.note(ClusterTime::from_ms(cx.now_ms), WallTime::from_ms(wall_ms));
     if is_new {
-        cx.txn.put(Table::Meta, row_keys::WALL_CLOCK.to_vec(), cx.encode(&record));
+        cx.put(Table::Meta, row_keys::WALL_CLOCK, &record);
     }
     Ok(Changed(is_new))
 }
 
 fn apply_batch(cx: &mut Context, commands: &[FromDrone]) -> CommandResult<Vec<Outcome>> {
-    if commands.iter().map(FromDrone::items).sum::<usize>() > BATCH_ITEMS_MAX {
-        return Err(full("the number of items in one entry"));
-    }
+    let items = commands.iter().map(FromDrone::items).sum();
+    check_size(items, BATCH_ITEMS_MAX, "the number of items in one entry")?;
     Ok(commands.iter().map(|command| apply_item(cx, command)).collect::<Result<_, _>>()?)
 }
 

@@ -12,7 +12,7 @@ use crate::entry::{
 };
 use crate::starts::Starter;
 use easy_ext::ext;
-use holdfast_keys::{KeyReads, Lock};
+use holdfast_keys::Lock;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_TENANTS};
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::KeyConfig;
@@ -94,6 +94,5 @@ fn is_still_held(cx: &Context, command: &Command, recorded: &Outcome) -> Result<
     let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
         return Ok(true);
     };
-    let held = cx.view().key(&key.namespace, &key.name)?;
-    Ok(held.is_some_and(|held| held.token == *token && held.expires_at_ms > cx.now_ms))
+    Ok(cx.view().held_key(key, cx.now_ms)?.is_some_and(|held| held.token == *token))
 }

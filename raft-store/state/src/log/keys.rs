@@ -3,7 +3,7 @@
 use crate::drones::BATCH_ITEMS_MAX;
 use crate::entry::{
     Changed, CommandResult, Context, IDEMPOTENCY_RECORDS_MAX, IdempotencyReads, Outcome, Refusal, Stale,
-    WasHeld, forget_response, full, record_name, remember_response,
+    WasHeld, check_size, forget_response, record_name, remember_response,
 };
 use crate::kept::suspend;
 use holdfast_keys::{
@@ -72,9 +72,8 @@ pub(super) fn renew_locks(
     client: &LockClient,
     steps: &[RenewStep],
 ) -> CommandResult<Vec<Outcome>> {
-    if steps.iter().map(RenewStep::items).sum::<usize>() > BATCH_ITEMS_MAX {
-        return Err(full("the number of items in one entry"));
-    }
+    let items = steps.iter().map(RenewStep::items).sum();
+    check_size(items, BATCH_ITEMS_MAX, "the number of items in one entry")?;
     let outcomes = steps.iter().map(|step| match step {
         RenewStep::Round(round) => apply_round(cx, client.into(), round).map(Outcome::from),
         RenewStep::ByName(keys) => {

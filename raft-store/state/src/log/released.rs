@@ -125,7 +125,7 @@ pub(super) fn read_released(body: &[u8]) -> Result<(Proposal, usize), StateError
         }),
         _ if variant < FORM_WITH_CEILING => match read_body::<Proposal>(body)? {
             (proposal, left) if proposal.command.level() < FORMAT_LEVEL_EXTENSIBLE => Ok((proposal, left)),
-            _ => Err(unknown("a variant of FromDrone".to_owned())),
+            _ => Err(unknown("a variant of FromDrone")),
         },
         _ => Err(unknown(format!("variant {variant} of Command"))),
     }

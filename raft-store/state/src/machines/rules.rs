@@ -40,7 +40,7 @@ fn create_join_token(cx: &mut Context, digest: &str, token: &JoinTokenRecord) ->
     for (digest, _) in expired {
         cx.txn.delete(Table::JoinTokens, digest.into_bytes());
     }
-    cx.txn.put(Table::JoinTokens, digest.as_bytes().to_vec(), cx.encode(token));
+    cx.put(Table::JoinTokens, digest, token);
     Ok(Changed(true))
 }
 
@@ -53,8 +53,8 @@ fn revoke_join_token(cx: &mut Context, name: &str) -> CommandResult<Changed> {
 
 fn join_machine(cx: &mut Context, join: &Join) -> CommandResult<Changed> {
     let Some((machine, token)) = cx.view().admission(join, cx.now_ms)? else { return Ok(Changed(false)) };
-    cx.txn.put(Table::JoinTokens, join.join_token.as_bytes().to_vec(), cx.encode(&token));
-    cx.txn.put(Table::Machines, join.digest.as_bytes().to_vec(), cx.encode(&machine));
+    cx.put(Table::JoinTokens, join.join_token.as_str(), &token);
+    cx.put(Table::Machines, join.digest.as_str(), &machine);
     for kind in ProgramToken::ALL.into_iter().filter(|kind| machine.roles.contains(&kind.role())) {
         let Some((_, digest)) = join.tokens.iter().find(|(given, _)| *given == kind) else { continue };
         // Skip an access token whose digest is already stored, as when the machine sent it twice.

@@ -9,7 +9,7 @@ use super::reads::ProxyReads;
 use super::records::{CertificateRecord, ConnectedProxy, ProxiesRecord, ProxyAddresses};
 use crate::backends::{BackendReads, put_backend};
 use crate::certificates::CertificateReads;
-use crate::entry::{Accepted, CommandResult, Context, Wakeup, full, wake};
+use crate::entry::{Accepted, CommandResult, Context, Wakeup, check_size, wake};
 use holdfast_tables::{StateError, Table, row_keys};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -17,9 +17,7 @@ use std::net::IpAddr;
 
 /// Records that backends with an idle limit are in use.
 pub(crate) fn record_keep_alives(cx: &mut Context, backend_ids: &[String]) -> CommandResult<()> {
-    if backend_ids.len() > KEEP_ALIVES_PER_ENTRY_MAX {
-        return Err(full("the number of keep-alives in one entry"));
-    }
+    check_size(backend_ids.len(), KEEP_ALIVES_PER_ENTRY_MAX, "the number of keep-alives in one entry")?;
     for id in backend_ids {
         let Some(mut backend) = cx.view().backend(id)? else { continue };
         if backend.limits.max_idle_seconds.is_some() && !backend.is_ending() {
@@ -36,9 +34,7 @@ pub(crate) fn record_proxies(
     controller: u64,
     proxies: &[ConnectedProxy],
 ) -> CommandResult<()> {
-    if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
-        return Err(full("the number of proxies of a controller"));
-    }
+    check_size(proxies.len(), PROXIES_PER_CONTROLLER_MAX, "the number of proxies of a controller")?;
     for (id, record) in cx.view().proxies()? {
         if id == controller || cx.now_ms.saturating_sub(record.at_ms) > PROXIES_KEEP_MS {
             cx.txn.delete(Table::Proxies, row_keys::member(id));
@@ -46,7 +42,7 @@ pub(crate) fn record_proxies(
     }
     if !proxies.is_empty() {
         let record = ProxiesRecord { at_ms: cx.now_ms, proxies: proxies.to_vec() };
-        cx.txn.put(Table::Proxies, row_keys::member(controller), cx.encode(&record));
+        cx.put(Table::Proxies, row_keys::member(controller), &record);
     }
     Ok(())
 }
@@ -58,16 +54,14 @@ pub(crate) fn record_addresses(
     own: &BTreeSet<IpAddr>,
     proxies: &BTreeSet<ProxyAddresses>,
 ) -> CommandResult<()> {
-    if proxies.len() > PROXIES_PER_CONTROLLER_MAX {
-        return Err(full("the number of proxies of a controller"));
-    }
+    check_size(proxies.len(), PROXIES_PER_CONTROLLER_MAX, "the number of proxies of a controller")?;
     let mut record = cx.view().addresses(cx.now_ms)?;
     record.controllers.insert(controller, own.clone());
     record.proxies.extend(proxies.iter().map(|proxy| (proxy.clone(), cx.now_ms)));
     let mut latest_first = Vec::from_iter(record.proxies);
     latest_first.sort_by_key(|(_, at_ms)| Reverse(*at_ms));
     record.proxies = latest_first.into_iter().take(PROXY_ADDRESSES_MAX).collect();
-    cx.txn.put(Table::Meta, row_keys::ADDRESSES.to_vec(), cx.encode(&record));
+    cx.put(Table::Meta, row_keys::ADDRESSES, &record);
     wake(cx, Wakeup::Addresses);
     Ok(())
 }
@@ -95,12 +89,13 @@ pub(crate) fn lease_certificate(
                     leased_at_ms: cx.now_ms,
                     txt_value: known.and_then(|known| known.txt_value),
                 };
-                put_certificate(cx, cluster, &record);
+                cx.put(Table::Certificates, cluster, &record);
             }
             is_free
         }
         (CertificateRequest::SetTxtRecord { txt_value }, Some(known)) if known.proxy == proxy => {
-            put_certificate(cx, cluster, &CertificateRecord { txt_value: Some(txt_value.clone()), ..known });
+            let record = CertificateRecord { txt_value: Some(txt_value.clone()), ..known };
+            cx.put(Table::Certificates, cluster, &record);
             true
         }
         (CertificateRequest::Release, Some(known)) if known.proxy == proxy => {
@@ -114,10 +109,6 @@ pub(crate) fn lease_certificate(
         wake(cx, Wakeup::Tls);
     }
     Ok(Accepted(accepted))
-}
-
-fn put_certificate(cx: &mut Context, cluster: &str, record: &CertificateRecord) {
-    cx.txn.put(Table::Certificates, cluster.as_bytes().to_vec(), cx.encode(record));
 }
 
 /// Returns true if another certificate lease can be stored, after evicting old leases if the table is full.

@@ -4,7 +4,7 @@ use super::limits::UNDO_WAIT_MS;
 use super::ranks::{FilesNeed, Need};
 use crate::backends::{BackendReads, Demand, DroneRecord, Launch, Workload, is_eligible};
 use crate::entry::Refusal;
-use crate::files::{FileReads, TENANTS_PROGRAM, UndoReads, changed_at_ms, has_ended};
+use crate::files::{FileReads, TENANTS_PROGRAM, UndoReads};
 use crate::templates::KeyVersionReads;
 use easy_ext::ext;
 use holdfast_tables::codec::{
@@ -64,7 +64,7 @@ pub impl<R: ReadState> View<R> {
             self.undo_subject(key, &undo)?.filter(|(_, record)| record.generation == undo.generation);
         let Some((backend, _)) = opened else { return Ok(None) };
         let is_brief = backend
-            .is_some_and(|it| !has_ended(&it) || now_ms < changed_at_ms(&it).saturating_add(UNDO_WAIT_MS));
+            .is_some_and(|it| !it.has_ended() || now_ms < it.changed_at_ms().saturating_add(UNDO_WAIT_MS));
         let level = self.format_level()?;
         let save = undo.save;
         let cause = if is_brief {
@@ -232,7 +232,7 @@ fn deploy_refusal(
     } else if is_brief
         // Wait for the save only if the last backend has ended. The wait must be bounded, because no other
         // version can start instead.
-        && last.as_ref().is_some_and(has_ended)
+        && last.as_ref().is_some_and(|last| last.has_ended())
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {
         "another version starts after the previous backend's final save"

@@ -3,7 +3,8 @@
 use super::limits::CANDIDATES_MAX;
 use super::ranks::{Need, Rank};
 use crate::backends::{
-    BackendRecord, Demand, DroneReads, DroneRecord, HeartbeatRecord, Spawn, is_eligible, put_drone,
+    BackendRecord, Demand, DroneReads, DroneRecord, HeartbeatRecord, Spawn, drone_of_session, is_eligible,
+    put_drone,
 };
 use crate::entry::Context;
 use holdfast_tables::StateError;
@@ -65,7 +66,7 @@ pub(crate) fn record_condition(
     session: &str,
     condition: &DroneCondition,
 ) -> Result<(), StateError> {
-    if let Some(mut drone) = cx.view().drone(drone_id)?.filter(|drone| drone.session.id == session) {
+    if let Some(mut drone) = drone_of_session(cx, drone_id, session)? {
         drone.change_scheduling(|scheduling| scheduling.condition = condition.clone());
         put_drone(cx, drone_id, &drone);
     }

@@ -9,7 +9,7 @@
 
 use crate::backends::BackendReads;
 use crate::entry::Context;
-use crate::files::{FileReads, UndoReads, has_ended};
+use crate::files::{FileReads, UndoReads};
 use crate::templates::{
     KeyVersionReads, KeyVersions, Setback, Template, TemplateRecord, VersionReads, change_key_versions,
 };
@@ -83,7 +83,7 @@ fn lacks_final_save(view: &View<impl ReadState>, key: &KeyConfig, now_ms: u64) -
         return Ok(false);
     }
     let is_awaited = match view.last_backend(key)? {
-        Some((_, last)) => has_ended(&last) && view.is_being_saved(&record, &last, now_ms)?,
+        Some((_, last)) => last.has_ended() && view.is_being_saved(&record, &last, now_ms)?,
         None => false,
     };
     Ok((record.is_open || record.is_damaged) && !is_awaited)
@@ -101,5 +101,5 @@ pub(super) fn note_missing_save(cx: &mut Context, key: &KeyConfig, version: u64)
             is_confirmed: false,
         });
     };
-    change_key_versions(cx, key, note).map(drop)
+    change_key_versions(cx, key, note)
 }

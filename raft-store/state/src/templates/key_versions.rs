@@ -7,7 +7,7 @@ use super::version_reads::VersionReads;
 use super::version_records::{TemplateVersion, VersionState};
 use crate::entry::Context;
 use easy_ext::ext;
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::KeyConfig;
 
 /// A key that stays on a version other than its template's current one, even at its next start.
@@ -60,12 +60,8 @@ pub impl<R: ReadState> View<R> {
     ) -> Result<Vec<KeyConfig>, StateError> {
         let start = index_prefix(name, has_setback, version);
         let end = index_prefix(name, has_setback, version.saturating_add(1));
-        let key_of = |(entry, _): &(Vec<u8>, Vec<u8>)| {
-            let pair = entry.get(start.len()..).and_then(row_keys::split_pair);
-            let (namespace, name) = pair.ok_or_else(|| damaged("an entry of version_keys"))?;
-            Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
-        };
-        self.0.scan(Table::VersionKeys, &start, Some(&end), limit)?.iter().map(key_of).collect()
+        let rows = self.0.scan(Table::VersionKeys, &start, Some(&end), limit)?;
+        rows.iter().map(|(entry, _)| key_of(entry.get(start.len()..).unwrap_or_default())).collect()
     }
 
     /// Returns the key's template name and version, if the key is pinned ([`Self::pinned_keys`]).
@@ -129,17 +125,17 @@ fn is_overtaken(setback: Option<&Setback>, own: &TemplateVersion, current: &Temp
     setback.is_some_and(|setback| setback.version != current.version) && own.template == current.template
 }
 
-/// Applies `change` to a key's version history and updates the index. Returns true if it changed.
+/// Applies `change` to a key's version history and updates the index.
 pub(crate) fn change_key_versions(
     cx: &mut Context,
     key: &KeyConfig,
     change: impl FnOnce(&mut KeyVersions),
-) -> Result<bool, StateError> {
+) -> Result<(), StateError> {
     let old = cx.view().key_versions(key)?.unwrap_or_default();
     let mut new = old.clone();
     change(&mut new);
     if new == old {
-        return Ok(false);
+        return Ok(());
     }
     let row = row_keys::pair(&key.namespace, &key.name);
     if let Some(entry) = old.index_entry(&row) {
@@ -148,10 +144,6 @@ pub(crate) fn change_key_versions(
     if let Some(entry) = new.index_entry(&row) {
         cx.txn.put(Table::VersionKeys, entry, Vec::new());
     }
-    if new.periods.is_empty() {
-        cx.txn.delete(Table::KeyVersions, row);
-    } else {
-        cx.txn.put(Table::KeyVersions, row, cx.encode(&new));
-    }
-    Ok(true)
+    cx.put_or_delete(Table::KeyVersions, row, (!new.periods.is_empty()).then_some(&new));
+    Ok(())
 }

@@ -1,7 +1,6 @@
 use super::records::{TemplateCounts, TemplateRecord};
 use crate::entry::{CommandResult, Refusal};
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, row_keys, text};
 
 #[ext(TemplateReads)]
@@ -25,7 +24,6 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {
-        let rows = self.0.scan(Table::Templates, &row_keys::after(after.into()), None, limit)?;
-        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+        self.records(Table::Templates, &row_keys::after(after.into()), None, limit, text)
     }
 }

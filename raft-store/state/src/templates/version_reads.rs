@@ -7,7 +7,6 @@ use super::records::Template;
 use super::version_records::{TemplateVersion, Trial, VersionState};
 use crate::backends::{BackendReads, BackendRecord, DroneReads};
 use easy_ext::ext;
-use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::KeyConfig;
 
@@ -17,16 +16,12 @@ pub impl<R: ReadState> View<R> {
     fn template_versions(&self, name: &str) -> Result<Vec<(u64, TemplateVersion)>, StateError> {
         let start = row_keys::template_version(name, 0);
         let end = row_keys::template_version(name, u64::MAX);
-        let mut versions = Vec::new();
-        for (row, value) in self.0.scan(
-            Table::TemplateVersions,
-            &start,
-            Some(&end),
-            TEMPLATE_VERSIONS_MAX + KEYS_VERSIONS_MAX + 1,
-        )? {
+        let number_of = |row: Vec<u8>| {
             let number = row.last_chunk().ok_or_else(|| damaged("a key of template_versions"))?;
-            versions.push((u64::from_be_bytes(*number), decode(&value)?));
-        }
+            Ok(u64::from_be_bytes(*number))
+        };
+        let limit = TEMPLATE_VERSIONS_MAX + KEYS_VERSIONS_MAX + 1;
+        let mut versions = self.records(Table::TemplateVersions, &start, Some(&end), limit, number_of)?;
         // A version that was stored below format level 3 has no row until the next one is stored.
         if versions.is_empty()
             && let Some(current) = self.template(name)?

@@ -9,7 +9,7 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIO
 use holdfast_tables::{StateError, Table, damaged, row_keys};
 
 pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
-    cx.txn.put(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), cx.encode(counts));
+    cx.put(Table::Meta, row_keys::TEMPLATE_COUNTS, counts);
 }
 
 /// Adds the version that this log entry stores to a template's history. Call it before the record changes.
@@ -103,11 +103,11 @@ pub(crate) fn delete_versions(cx: &mut Context, name: &str) -> Result<(), StateE
 }
 
 pub(crate) fn put_version(cx: &mut Context, name: &str, number: u64, version: &TemplateVersion) {
-    cx.txn.put(Table::TemplateVersions, row_keys::template_version(name, number), cx.encode(version));
+    cx.put(Table::TemplateVersions, row_keys::template_version(name, number), version);
 }
 
 pub(crate) fn put_trial(cx: &mut Context, name: &str, trial: &Trial) {
-    cx.txn.put(Table::Trials, name.into(), cx.encode(trial));
+    cx.put(Table::Trials, name, trial);
 }
 
 /// Ends a template's trial, if any, with `state`. A released version becomes the current version.
@@ -119,7 +119,7 @@ pub(crate) fn close_trial(cx: &mut Context, name: &str, state: VersionState) -> 
     if state == VersionState::Released {
         judge_replaced(cx, name, record.version)?;
         (record.template, record.version) = (stored.template.clone(), trial.version);
-        cx.txn.put(Table::Templates, name.into(), cx.encode(&record));
+        cx.put(Table::Templates, name, &record);
     }
     put_version(cx, name, trial.version, &TemplateVersion { state, ..stored });
     Ok(())
