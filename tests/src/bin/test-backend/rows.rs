@@ -3,8 +3,6 @@
 //! A request for `/add/NUMBER` writes a row durably, and one for `/crash` exits.
 
 use parking_lot::Mutex;
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
@@ -12,10 +10,13 @@ use std::path::Path;
 /// Each request has a thread of its own, and all rows are written under the same temporary name.
 static WRITING: Mutex<()> = Mutex::new(());
 
-/// It cannot be compressed, and shares no block with another row.
+/// Returns a row's bytes, which cannot be compressed and share no block with another row.
+///
+/// Every request checks all rows, even a readiness probe, so this must be fast. `rand`'s generic code would be
+/// compiled into this unoptimised crate, whereas `blake3` is optimised.
 fn content(row: u64, row_bytes: usize) -> Vec<u8> {
     let mut content = vec![0; row_bytes];
-    StdRng::seed_from_u64(row).fill_bytes(&mut content);
+    blake3::Hasher::new().update(&row.to_le_bytes()).finalize_xof().fill(&mut content);
     content
 }
 
