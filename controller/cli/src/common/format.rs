@@ -75,9 +75,12 @@ pub(crate) fn count(number: u64, one: &str) -> String {
 
 /// Lists up to five names, as in `a, b, c, d, e and 2 more`.
 pub(crate) fn first_few(names: &[String]) -> String {
-    const NAMED_MAX: usize = 5;
-    let first = names[..names.len().min(NAMED_MAX)].join(", ");
-    match names.len().saturating_sub(NAMED_MAX) {
+    first_names(names, 5)
+}
+
+pub(super) fn first_names(names: &[String], named_max: usize) -> String {
+    let first = names[..names.len().min(named_max)].join(", ");
+    match names.len().saturating_sub(named_max) {
         0 => first,
         more => format!("{first} and {more} more"),
     }

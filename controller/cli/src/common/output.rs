@@ -25,14 +25,15 @@ impl Out {
     }
 
     pub(crate) fn json(&self, value: &impl Serialize) -> Result<(), CliError> {
-        let text = serde_json::to_string_pretty(value)
-            .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
-        self.text(&clean_json(&text))
+        self.serialized(serde_json::to_string_pretty(value))
     }
 
     pub(crate) fn json_line(&self, value: &impl Serialize) -> Result<(), CliError> {
-        let text = serde_json::to_string(value)
-            .map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
+        self.serialized(serde_json::to_string(value))
+    }
+
+    fn serialized(&self, json: serde_json::Result<String>) -> Result<(), CliError> {
+        let text = json.map_err(|error| CliError::Failed(format!("cannot be written as JSON: {error}")))?;
         self.text(&clean_json(&text))
     }
 

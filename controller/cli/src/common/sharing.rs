@@ -1,4 +1,4 @@
-use super::format::clean;
+use super::format::{clean, first_names};
 use futures::TryStreamExt;
 use holdfast_api::http::DroneInfo;
 use holdfast_client::{Client, DroneFilter};
@@ -22,11 +22,7 @@ pub(crate) async fn drones(client: &Client) -> Vec<DroneInfo> {
 }
 
 pub(crate) fn names(drones: &[DroneInfo]) -> String {
-    let names = Vec::from_iter(drones.iter().take(NAMED_MAX).map(|drone| clean(&drone.name))).join(", ");
-    match drones.len().saturating_sub(NAMED_MAX) {
-        0 => names,
-        more => format!("{names} and {more} more"),
-    }
+    first_names(&Vec::from_iter(drones.iter().map(|drone| clean(&drone.name))), NAMED_MAX)
 }
 
 /// Returns the warning that `drones` do not isolate their backends, or `None` if the list is empty.
