@@ -1,5 +1,5 @@
 use super::escapes::EscapeFilter;
-use crate::common::format::{clean, duration, key, outcome};
+use crate::common::format::{clean, duration, outcome};
 use crate::common::listing::newest_backends;
 use crate::common::{CliError, KeyArgs, Out};
 use clap::Args;
@@ -69,8 +69,7 @@ pub(crate) async fn of_key(
     let status = client.key_status(&of.name, &of.namespace).await?;
     let last = status.backends.iter().find(|backend| has_started(backend));
     let reason = status.reason.as_deref().map_or_else(|| "held by a program".to_owned(), clean);
-    let none =
-        format!("no started backend of {} is on record; the key is {reason}", key(&of.namespace, &of.name));
+    let none = format!("no started backend of {of} is on record; the key is {reason}");
     match last {
         Some(last) if follow => follow_key(client, of, last.fencing_token, tail, out).await,
         Some(last) => {
@@ -109,8 +108,7 @@ pub(crate) async fn since(
     let mut outputs = list_outputs(client, of, out).await?;
     outputs.retain(|listed| listed.ended_ago_ms.is_none_or(|ms| ms <= since_ms));
     if outputs.is_empty() {
-        let named = key(&of.namespace, &of.name);
-        return Err(CliError::Failed(format!("found no output of {named} within {}", duration(since_ms))));
+        return Err(CliError::Failed(format!("found no output of {of} within {}", duration(since_ms))));
     }
     let mut result = Ok(());
     // Use a short timeout for a drone that has failed once, or each of its backends would add a long wait.

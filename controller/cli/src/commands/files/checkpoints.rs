@@ -12,8 +12,7 @@ use std::time::Duration;
 pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {
     let info = client.files(&of.name, &of.namespace).await?;
     info.checkpoints.get(name).map(|save| save.id).ok_or_else(|| {
-        let named = key(&of.namespace, &of.name);
-        CliError::Failed(format!("{named} has no save named {name}; `holdfast files show` lists the names"))
+        CliError::Failed(format!("{of} has no save named {name}; `holdfast files show` lists the names"))
     })
 }
 
@@ -40,7 +39,7 @@ pub(super) async fn give(
     request.give_to = Some(template.to_owned());
     let info = save_completely(client, &request, wait_ms).await?;
     let owner = if template.is_empty() { "no template" } else { template };
-    out.result(&info, &format!("the files of {} belong to {owner}", key(&of.namespace, &of.name)))
+    out.result(&info, &format!("the files of {of} belong to {owner}"))
 }
 
 pub(super) async fn save(
@@ -53,13 +52,13 @@ pub(super) async fn save(
     let request = FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name);
     let info = save_completely(client, &request, wait_ms).await?;
     let save = info.checkpoints.get(name).map(|save| format!(": {}", described(save))).unwrap_or_default();
-    out.result(&info, &format!("the files of {} are saved as {name}{save}", key(&of.namespace, &of.name)))
+    out.result(&info, &format!("the files of {of} are saved as {name}{save}"))
 }
 
 pub(super) async fn forget(client: &Client, of: &KeyArgs, name: &str, out: &Out) -> Result<(), CliError> {
     let info =
         client.forget_files_save(&FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name)).await?;
-    out.result(&info, &format!("{} no longer has a save named {name}", key(&of.namespace, &of.name)))
+    out.result(&info, &format!("{of} no longer has a save named {name}"))
 }
 
 pub(super) async fn copy(client: &Client, args: ForkArgs, out: &Out) -> Result<(), CliError> {

@@ -2,7 +2,7 @@
 
 use super::args::ExportArgs;
 use super::store::{self, Access};
-use crate::common::format::{clean, key, time};
+use crate::common::format::{clean, time};
 use crate::common::saves::described;
 use crate::common::{CliError, KeyArgs, Out, interrupt};
 use holdfast_api::files::{Save, SaveId, SaveKind};
@@ -38,7 +38,6 @@ pub(super) async fn run(
         )));
     }
     let store = store::open(&files_store, access)?;
-    let named = key(&of.namespace, &of.name);
     let save = store::find(&store, &of, save).await?;
     if save.kind == SaveKind::Delete {
         let earlier = if store.url() == CLUSTER_STORE {
@@ -47,7 +46,7 @@ pub(super) async fn run(
             "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a controller's directory or a backup with --keep 0"
         };
         return Err(CliError::Failed(format!(
-            "the files of {named} were deleted at {}. {earlier}",
+            "the files of {of} were deleted at {}. {earlier}",
             time(save.as_of_ms)
         )));
     }
@@ -59,7 +58,7 @@ pub(super) async fn run(
     } else {
         replace(&files, &save, &output).await?;
     }
-    out.note(&format!("exported the save {} of {named}", described(&save)));
+    out.note(&format!("exported the save {} of {of}", described(&save)));
     if out.json { out.json(&json!({ "file": output.to_string_lossy(), "save": save })) } else { Ok(()) }
 }
 
@@ -67,8 +66,7 @@ pub(super) async fn run(
 pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
     match client.files(&of.name, &of.namespace).await {
         Ok(info) if info.store != CLUSTER_STORE => Err(CliError::Failed(format!(
-            "the files of {} are not in the built-in store; add --files-store {}",
-            key(&of.namespace, &of.name),
+            "the files of {of} are not in the built-in store; add --files-store {}",
             clean(&info.store)
         ))),
         // Allow the export if the record is missing or unreadable, as it may be after a restore.

@@ -4,7 +4,7 @@ use super::args::{RestoreArgs, SaveArg};
 use super::import::{self, SaveOrigin};
 use super::source;
 use super::store::{self, Access};
-use crate::common::format::{clean, key, time};
+use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
 use holdfast_api::ApiErrorKind;
@@ -37,13 +37,12 @@ impl BackupRestore {
         let at_ms = args.at.as_deref().map(|at| AlarmTime::at(at).resolve(0)).transpose();
         let at_ms = at_ms.map_err(|error| CliError::Usage(error.to_string()))?;
         let save = choose(&kept, args.save.as_ref(), at_ms).map_err(|why| {
-            let named = key(&of.namespace, &of.name);
             let advice = if kept.saves.is_empty() && kept.unreadable.is_none() {
                 "check the name and --namespace".to_owned()
             } else {
                 format!("`holdfast files generations {url} KEY` lists its saves")
             };
-            CliError::Failed(format!("cannot restore {named}: {why}; {advice}"))
+            CliError::Failed(format!("cannot restore {of}: {why}; {advice}"))
         })?;
         let recorded = match client.files(&of.name, &of.namespace).await {
             Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,

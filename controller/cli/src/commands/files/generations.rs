@@ -2,7 +2,7 @@
 
 use super::args::{EraseArgs, GenerationsArgs};
 use super::backup_target::{refuse_store_in_use, while_locked};
-use crate::common::format::{clean, count, duration, key, time, word, yes_no};
+use crate::common::format::{clean, count, duration, time, word, yes_no};
 use crate::common::stores::open_external;
 use crate::common::{Cell, CliError, Out, confirm, listing, progress};
 use holdfast_api::files::{FilesState, Save};
@@ -89,12 +89,10 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
     let EraseArgs { key: of, from, yes } = args;
     let target = open_external(&from)?;
     let url = target.url();
-    let named = key(&of.namespace, &of.name);
     refuse_store_in_use(&target, &client.files_stores().await?)?;
     if !yes {
-        let risk = format!(
-            "All saves of {named} are removed from every generation in {url}. That cannot be undone."
-        );
+        let risk =
+            format!("All saves of {of} are removed from every generation in {url}. That cannot be undone.");
         confirm(&risk, "Erase the key?", "to erase the key", out)?;
     }
     let cluster_id = client.get_cluster().await?.cluster_id;
@@ -112,13 +110,11 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
         Ok(progress::until("erasing", backup.erase(&target.key(&of.namespace, &of.name))).await?)
     };
     if !while_locked(client, &target, erase, out).await? {
-        return Err(CliError::Failed(format!(
-            "{url} has nothing of {named}; check the name and --namespace"
-        )));
+        return Err(CliError::Failed(format!("{url} has nothing of {of}; check the name and --namespace")));
     }
     if client.files(&of.name, &of.namespace).await.is_ok_and(|info| info.state != FilesState::Deleted) {
         out.note("The cluster still has the key's files, so the next backup copies them again. `holdfast keys delete` removes them.");
     }
     let result = json!({ "target": url, "namespace": of.namespace, "name": of.name });
-    out.result(&result, &format!("erased {named} from all generations in {url}"))
+    out.result(&result, &format!("erased {of} from all generations in {url}"))
 }

@@ -39,23 +39,23 @@ pub(super) async fn run(
     args: ImportArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let store = store::open(&args.files_store, access)?;
+    let ImportArgs { key: of, file, files_store } = args;
+    let store = store::open(&files_store, access)?;
     refuse_copy(&store)?;
-    let archive = open(&args.file)?;
-    wait_for_abandoned_lock(client, &args.key).await;
-    let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
-    let named = key(&request.namespace, &request.name);
+    let archive = open(&file)?;
+    wait_for_abandoned_lock(client, &of).await;
+    let request = FilesRequest::new(&of.name, &of.namespace).with_store(store.url());
     let (info, FilesCommit { parent, save, .. }) =
         replace_files(client, &store, &request, archive, None, out).await?;
     if let Some(parent) = parent
         && save.files == 0
     {
         out.note(&format!(
-            "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
+            "the archive is of an empty directory, so {of} has no files now; `holdfast files restore` with \
              `--save {parent}` undoes the import"
         ));
     }
-    out.result(&info, &format!("imported the save {} of {named}", described(&save)))
+    out.result(&info, &format!("imported the save {} of {of}", described(&save)))
 }
 
 /// Waits for the lock of a killed `files` command to expire. Returns early if the lock is renewed or cannot

@@ -176,14 +176,13 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         }
     }
     drop(spinner);
-    let named = key(&of.namespace, &of.name);
     let why = match info.state {
         FilesState::Saved | FilesState::Deleted => return report(&info, &word(&info.state), out),
         FilesState::Running => return report(&info, "saved, and its backend keeps running", out),
         FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
         _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
     };
-    Err(CliError::Failed(format!("the files of {named} are not saved: {why}")))
+    Err(CliError::Failed(format!("the files of {of} are not saved: {why}")))
 }
 
 async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
@@ -229,7 +228,7 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
         let risk = format!(
             "The next backend of {} starts with an empty directory, and all its saves are removed from the store. \
              `holdfast files export` makes a copy first.",
-            key(&request.namespace, &request.name)
+            args.key
         );
         confirm(&risk, "Delete the files?", "to delete the files", out)?;
     }

@@ -1,6 +1,6 @@
 //! Direct access to a store, with this machine's credentials.
 
-use crate::common::format::{clean, key};
+use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_api::files::{Save, SaveId};
@@ -40,7 +40,6 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
     let _spinner = progress::spinner("reading the store");
     let files = store.key(&of.namespace, &of.name);
     let url = store.url();
-    let key = key(&of.namespace, &of.name);
     let Some(id) = id else {
         return match files.largest().await {
             Err(FilesError::Damaged(why)) => {
@@ -48,7 +47,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
                 let remedy = earlier.map(|id| format!("`--save {id}` exports the one before it"));
                 let remedy = remedy.as_deref().unwrap_or("there is no earlier one");
                 Err(CliError::Failed(format!(
-                    "the last save of {key} cannot be read; {remedy}: {}",
+                    "the last save of {of} cannot be read; {remedy}: {}",
                     clean(&why)
                 )))
             }
@@ -58,7 +57,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
     files.read_save(id).await.map_err(|error| match error {
         // A mistyped id and a lost save both appear as damage, so word the error for both.
         FilesError::Damaged(why) => CliError::Failed(format!(
-            "{url} has no readable save {id} of {key}: {}; `holdfast files history` lists its saves",
+            "{url} has no readable save {id} of {of}: {}; `holdfast files history` lists its saves",
             clean(&why)
         )),
         other => other.into(),
@@ -66,8 +65,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
 }
 
 fn no_save(store: &Store, of: &KeyArgs) -> CliError {
-    let key = key(&of.namespace, &of.name);
-    CliError::Failed(format!("{} has no save of {key}; check the URL, the name and --namespace", store.url()))
+    CliError::Failed(format!("{} has no save of {of}; check the URL, the name and --namespace", store.url()))
 }
 
 /// Returns the history of the key's newest save, omitting that save if its manifest is damaged.
