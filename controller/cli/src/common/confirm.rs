@@ -2,8 +2,6 @@
 
 use crate::common::error::CliError;
 use crate::common::output::Out;
-use holdfast_api::ApiErrorKind;
-use holdfast_client::ClientError;
 use std::io::IsTerminal;
 
 /// Shows `risk` and asks for confirmation. Without a terminal, fails with the advice "Add --yes `when`."
@@ -40,15 +38,4 @@ fn ask(prompt: &str, advice: String, out: &Out) -> Result<String, CliError> {
     let mut answer = String::new();
     stdin.read_line(&mut answer).map_err(|error| CliError::io("reading the answer", error))?;
     Ok(answer.trim().to_owned())
-}
-
-/// Maps `NotFound` and `Forbidden` to `None`, for reads that decide whether to ask for confirmation. Any
-/// other error must end the command, which would otherwise proceed without asking.
-pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
-    match read {
-        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
-            Ok(None)
-        }
-        read => read.map(Some),
-    }
 }

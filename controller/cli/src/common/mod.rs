@@ -12,15 +12,15 @@ pub(crate) mod listing;
 mod output;
 mod programs;
 pub(crate) mod progress;
-mod retry;
+mod requests;
 pub(crate) mod saves;
 pub(crate) mod sharing;
 pub(crate) mod stores;
 
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};
 pub(crate) use clock::{Clock, cluster_now};
-pub(crate) use confirm::{ask_number, ask_value, confirm, if_readable};
+pub(crate) use confirm::{ask_number, ask_value, confirm};
 pub(crate) use error::{CliError, MACHINE_CONFIG};
 pub(crate) use output::{Cell, Out, fields, table};
 pub(crate) use programs::sibling_program;
-pub(crate) use retry::every;
+pub(crate) use requests::{every, if_readable};
