@@ -13,13 +13,19 @@ pub(crate) fn every(pause: Duration, timeout: Duration) -> impl Backoff {
     std::iter::repeat(pause).take_while(move |_| began.elapsed() < timeout)
 }
 
-/// Maps `NotFound` and `Forbidden` to `None`, for reads that decide whether to ask for confirmation. Any
-/// other error must end the command, which would otherwise proceed without asking.
+/// Maps `NotFound` to `None`.
+pub(crate) fn if_found<T>(response: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match response {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),
+        response => response.map(Some),
+    }
+}
+
+/// Maps `NotFound` and `Forbidden` to `None`, for reads that decide whether to warn or ask for confirmation.
+/// Any other error must end the command, which would otherwise proceed without asking.
 pub(crate) fn if_readable<T>(read: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match read {
-        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
-            Ok(None)
-        }
-        read => read.map(Some),
+        Err(error) if error.kind() == Some(ApiErrorKind::Forbidden) => Ok(None),
+        read => if_found(read),
     }
 }

@@ -3,7 +3,7 @@
 use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
 use crate::common::format::{cause, duration, key};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, if_found};
 use clap::Subcommand;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::NotFound;
@@ -178,10 +178,7 @@ impl Failover<'_> {
                  `holdfast keys list` shows the keys that run"
             ))
         };
-        let held = match self.client.get_key(name, namespace).await {
-            Err(error) if error.kind() == Some(NotFound) => return Err(not_running()),
-            held => held?,
-        };
+        let held = if_found(self.client.get_key(name, namespace).await)?.ok_or_else(not_running)?;
         if held.holder.is_some() {
             return Err(CliError::Failed(format!(
                 "{named} is a lock, which has no drone; try `holdfast dev kill leader`"

@@ -6,8 +6,7 @@ use super::source;
 use super::store::{self, Access};
 use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, progress};
-use holdfast_api::ApiErrorKind;
+use crate::common::{CliError, Out, if_found, progress};
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save, SaveKind};
 use holdfast_client::Client;
@@ -34,8 +33,7 @@ impl BackupRestore {
         let url = backup.url();
         let from = backup.key(&of.namespace, &of.name);
         let kept = progress::until("reading the backup", Backup::open(&backup)).await?.saves(&from).await?;
-        let at_ms = args.at.as_deref().map(|at| AlarmTime::at(at).resolve(0)).transpose();
-        let at_ms = at_ms.map_err(|error| CliError::Usage(error.to_string()))?;
+        let at_ms = args.at.as_deref().map(|at| AlarmTime::at(at).resolve(0)).transpose()?;
         let save = choose(&kept, args.save.as_ref(), at_ms).map_err(|why| {
             let advice = if kept.saves.is_empty() && kept.unreadable.is_none() {
                 "check the name and --namespace".to_owned()
@@ -44,10 +42,7 @@ impl BackupRestore {
             };
             CliError::Failed(format!("cannot restore {of}: {why}; {advice}"))
         })?;
-        let recorded = match client.files(&of.name, &of.namespace).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
-            info => Some(info?),
-        };
+        let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
         // A deleted key may restart in another store, so ignore its recorded store if no drone uses that one.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);

@@ -18,7 +18,9 @@ mod verify;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::saves;
-use crate::common::{CliError, Clock, KeyArgs, Out, confirm, interrupt, listing, progress};
+use crate::common::{
+    CliError, Clock, KeyArgs, Out, confirm, if_found, if_readable, interrupt, listing, progress,
+};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
 use futures::StreamExt;
@@ -108,11 +110,8 @@ pub(crate) async fn run(
 
 async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
-    match client.files(&of.name, &of.namespace).await {
-        // After a take-over, the store may have saves of a key that the cluster has no record of.
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok((saves, None)),
-        info => Ok((saves, Some(info?))),
-    }
+    // After a take-over, the store may have saves of a key that the cluster has no record of.
+    Ok((saves, if_found(client.files(&of.name, &of.namespace).await)?))
 }
 
 /// Reduces a `NoDroneAvailable` error to its message. The client also reports `FilesUnavailable` as that
@@ -268,21 +267,14 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
-    match info {
-        // A token that is restricted to templates may restore, although it may not read the state.
-        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
-            Ok(None)
-        }
-        info => Ok(text::unsaved_changes(&info?)),
-    }
+    // A token that is restricted to templates may restore, although it may not read the state.
+    Ok(if_readable(info)?.and_then(|info| text::unsaved_changes(&info)))
 }
 
 /// Returns true if the key's backend was asked to terminate, or is gone.
 async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
-    let backend = match client.get_key(&of.name, &of.namespace).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
-        held => client.get_backend(&held?.backend).await?,
-    };
+    let Some(held) = if_found(client.get_key(&of.name, &of.namespace).await)? else { return Ok(true) };
+    let backend = client.get_backend(&held.backend).await?;
     Ok(backend.is_none_or(|it| it.termination_kind.is_some() || it.status >= BackendStatus::Terminating))
 }
 

@@ -3,14 +3,13 @@
 use crate::commands::files::store::normal_url;
 use crate::commands::machines::change::{Change, SAVE_ARCHIVE, WILL_FOLLOW};
 use crate::common::format::clean;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, if_found};
 use crate::machine::args::DirArgs;
 use crate::machine::checks::{failure, store_problem};
 use crate::machine::layout::{Layout, delete};
 use crate::machine::record::Machine;
 use crate::machine::services::has_systemd;
 use crate::machine::store::StoreAccess;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainRequest, DroneInfo};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::MachineInfo;
@@ -62,12 +61,8 @@ impl<'a> MovingMachines<'a> {
 
     /// Returns the cluster and name of each drone that a move has drained.
     fn drained(&self) -> Result<BTreeSet<(String, String)>, CliError> {
-        Ok(self
-            .change
-            .layout
-            .read(DRAINED)?
-            .and_then(|text| serde_json::from_str(&text).ok())
-            .unwrap_or_default())
+        let text = self.change.layout.read(DRAINED)?;
+        Ok(text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default())
     }
 
     /// Drains `drones` without terminating their backends, and records them for `undrain`.
@@ -83,18 +78,11 @@ impl<'a> MovingMachines<'a> {
     }
 
     pub(super) async fn undrain(&self) -> Result<(), CliError> {
+        let undo = DrainRequest { deadline_ms: None, undo: true };
         for (cluster, name) in self.drained()? {
-            let undone = self
-                .client
-                .drain_with(&cluster, &name, &DrainRequest { deadline_ms: None, undo: true })
-                .await;
-            if let Err(error) = undone
-                && error.kind() != Some(ApiErrorKind::NotFound)
-            {
-                return Err(CliError::Failed(clean(&format!(
-                    "{name} is still drained; run this command again: {error}"
-                ))));
-            }
+            if_found(self.client.drain_with(&cluster, &name, &undo).await).map_err(|error| {
+                CliError::Failed(clean(&format!("{name} is still drained; run this command again: {error}")))
+            })?;
         }
         delete(&self.change.layout.path(DRAINED))
     }

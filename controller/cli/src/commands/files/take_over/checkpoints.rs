@@ -2,8 +2,7 @@
 
 use super::{is_complete, records};
 use crate::common::format::{clean, key};
-use crate::common::{CliError, Out};
-use holdfast_api::ApiErrorKind;
+use crate::common::{CliError, Out, if_found};
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, FilesRequest};
 use holdfast_api::files_record::is_unnamed;
@@ -47,10 +46,7 @@ async fn report_lost_code(
     files: &KeyStore,
     out: &Out,
 ) -> Result<(), CliError> {
-    let history = match client.template_versions(&record.name).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => return Ok(()),
-        history => history?,
-    };
+    let Some(history) = if_found(client.template_versions(&record.name).await)? else { return Ok(()) };
     let mut lost = Vec::new();
     for stored in &history.versions {
         if let Some(id) = TemplateConfig::of_shown(&stored.spawn_config).code
