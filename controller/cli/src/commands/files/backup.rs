@@ -70,8 +70,9 @@ async fn back_up(
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
     refuse_store_in_use(target, &stores)?;
-    let source =
-        &SourceStore::open(client, access, source::choose(&stores, named.as_deref(), target.url())?).await?;
+    let chosen = source::choose(&stores, named.as_deref(), target.url())?;
+    let source = &SourceStore::on_record(client, access, chosen).await?;
+    source.store.check_owner(&source.cluster_id, source.epoch).await?;
     refuse_vanished_backup(client, target).await?;
     let claims = source.store.claims().await?;
     check_claims(target, source, &claims).await?;
@@ -81,7 +82,7 @@ async fn back_up(
     // that it refers to no save newer than the target's.
     let controllers =
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
-    let records = source.records().await?;
+    let records = client.list_files_and_code().await?;
     let keys = source.keys(&records).await?;
     let settings = settings(client, source, args).await?;
     let run = BackupRun::begin(target, verified(&source.store), settings).await?;
@@ -164,7 +165,7 @@ async fn copy_keys(
         source.with_latest(key, save, |save| run.copy(&files, save, &checkpoints)).await
     };
     let copy = &copy;
-    let (copied, _) = each_key(keys, |key| async move {
+    let (copied, _) = each_key("copying", keys, |key| async move {
         copy(key).await.inspect_err(|error| run.fail(&key.files_in(target), error.to_string()))
     })
     .await;
@@ -180,7 +181,7 @@ fn checkpoints_to_copy(record: &FilesInfo) -> BTreeMap<String, Save> {
 fn check_report(report: &BackupReport, target: &Store) -> Result<(), CliError> {
     let mut failures = Failures::default();
     for ((namespace, name), why) in &report.failures {
-        failures.add(&SourceKey::without_record(&target.key(namespace, name)), &clean(why));
+        failures.add(namespace, name, &clean(why));
     }
     let url = target.url();
     let problems: String = report.problems.iter().map(|problem| format!("{}\n", clean(problem))).collect();

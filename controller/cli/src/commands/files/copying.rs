@@ -13,8 +13,8 @@ const NAMED_MAX: usize = 20;
 pub(super) struct Failures(Vec<String>);
 
 impl Failures {
-    pub(super) fn add(&mut self, of: &SourceKey, why: &str) {
-        self.0.push(format!("\n- {}: {why}", key(&of.namespace, &of.name)));
+    pub(super) fn add(&mut self, namespace: &str, name: &str, why: &str) {
+        self.0.push(format!("\n- {}: {why}", key(namespace, name)));
     }
 
     /// Fails if any key has failed. `what` begins the message, as in "cannot copy".
@@ -33,15 +33,8 @@ impl Failures {
     }
 }
 
-/// Runs `copy` for several keys at a time. One key's failure does not stop the others.
+/// Runs `copy` for several keys at a time, under the progress label `doing`. A failure stops no other key.
 pub(super) async fn each_key<'a, T, F: Future<Output = Result<T, CliError>>>(
-    keys: &'a [SourceKey],
-    copy: impl Fn(&'a SourceKey) -> F,
-) -> (Vec<(&'a SourceKey, T)>, Failures) {
-    each_key_doing("copying", keys, copy).await
-}
-
-pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>>>(
     doing: &str,
     keys: &'a [SourceKey],
     copy: impl Fn(&'a SourceKey) -> F,
@@ -57,7 +50,7 @@ pub(super) async fn each_key_doing<'a, T, F: Future<Output = Result<T, CliError>
     while let Some((key, copied)) = copies.next().await {
         match copied {
             Ok(copied) => done.push((key, copied)),
-            Err(error) => failures.add(key, &error.to_string()),
+            Err(error) => failures.add(&key.namespace, &key.name, &error.to_string()),
         }
         bar.inc(1);
     }

@@ -9,7 +9,7 @@ use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save, SaveId};
 use holdfast_api::files_copies::KeyHead;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
-use holdfast_files::{Completed, FilesError, KeyStore, Source, Store};
+use holdfast_files::{FilesError, KeyStore, Source, Store};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Limit on retries with a later save, after the source has garbage-collected the save being copied.
@@ -32,15 +32,13 @@ pub(super) struct SourceKey {
 }
 
 impl SourceKey {
+    fn new(namespace: String, name: String) -> Self {
+        Self { namespace, name, known: None, has_record: false, named: Vec::new() }
+    }
+
     pub(super) fn without_record(files: &KeyStore) -> Self {
         let (namespace, name) = files.names();
-        Self {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            known: None,
-            has_record: false,
-            named: Vec::new(),
-        }
+        Self::new(namespace.to_owned(), name.to_owned())
     }
 
     pub(super) fn files_in(&self, store: &Store) -> KeyStore {
@@ -63,17 +61,7 @@ pub(super) struct SourceStore<'a> {
 }
 
 impl<'a> SourceStore<'a> {
-    pub(super) async fn open(
-        client: &'a Client,
-        access: Access<'_>,
-        info: &FilesStoreInfo,
-    ) -> Result<Self, CliError> {
-        let source = Self::on_record(client, access, info).await?;
-        source.store.check_owner(&source.cluster_id, source.epoch).await?;
-        Ok(source)
-    }
-
-    /// Like [`Self::open`], but takes the store's owner from the cluster's record, not from the store.
+    /// Opens the store, and takes its owner from the cluster's record without checking the store's claims.
     pub(super) async fn on_record(
         client: &'a Client,
         access: Access<'_>,
@@ -87,11 +75,6 @@ impl<'a> SourceStore<'a> {
         };
         let store = store::open(&info.url, access)?;
         Ok(Self { client, store, cluster_id, epoch })
-    }
-
-    /// Returns the cluster's file records for all stores, not only this one.
-    pub(super) async fn records(&self) -> Result<Vec<FilesInfo>, CliError> {
-        Ok(self.client.list_files_and_code().await?)
     }
 
     /// Lists the store's keys, with or without a record, except keys whose record names another store.
@@ -125,17 +108,6 @@ impl<'a> SourceStore<'a> {
             Some(id) => Ok(Some(files.read_save(id).await?)),
             None => Ok(key.known),
         }
-    }
-
-    /// Copies `save` to `target`, or a later save if `save` has been garbage-collected.
-    pub(super) async fn copy(
-        &self,
-        key: &SourceKey,
-        save: Save,
-        target: &Store,
-    ) -> Result<Completed, CliError> {
-        let files = key.files_in(target);
-        self.with_latest(key, save, |save| files.complete(save.id, None, verified(&self.store))).await
     }
 
     /// Calls `copy` with `save`, and retries with the key's latest save if that one is gone.
@@ -176,28 +148,21 @@ fn merged(url: &str, records: &[FilesInfo], heads: Vec<KeyHead>) -> Vec<SourceKe
     for record in records {
         let names = (record.namespace.clone(), record.name.clone());
         if record.store == url {
-            let named: Vec<SaveId> = record.checkpoints.values().map(|save| save.id).collect();
-            found.insert(names, (record.head, true, named));
+            let named = record.checkpoints.values().map(|save| save.id).collect();
+            let key = SourceKey::new(record.namespace.clone(), record.name.clone());
+            found.insert(names, SourceKey { known: record.head, has_record: true, named, ..key });
         } else {
             elsewhere.insert(names);
         }
     }
     for KeyHead { namespace, name, head } in heads {
-        let names = (namespace, name);
+        let names = (namespace.clone(), name.clone());
         if !elsewhere.contains(&names) {
-            let (known, ..) = found.entry(names).or_insert((None, false, Vec::new()));
-            *known = [*known, head].into_iter().flatten().max_by_key(|save| save.id);
+            let key = found.entry(names).or_insert_with(|| SourceKey::new(namespace, name));
+            key.known = [key.known, head].into_iter().flatten().max_by_key(|save| save.id);
         }
     }
-    let keys = found.into_iter();
-    keys.map(|((namespace, name), (known, has_record, named))| SourceKey {
-        namespace,
-        name,
-        known,
-        has_record,
-        named,
-    })
-    .collect()
+    found.into_values().collect()
 }
 
 /// Chooses the store to copy from: `named` if given, or else the only store besides `target` that has keys.

@@ -1,6 +1,6 @@
 //! `holdfast files verify`: reads a whole backup, or asks each controller to read its whole replica.
 
-use super::copying::each_key_doing;
+use super::copying::each_key;
 use super::source::{SourceKey, counted};
 use crate::common::format::{clean, count};
 use crate::common::stores::open_external;
@@ -10,6 +10,7 @@ use holdfast_client::Client;
 use holdfast_files::{Backup, Store};
 use indicatif::HumanBytes;
 use serde_json::json;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(500);
@@ -25,14 +26,13 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
     let problems: String = problems.iter().map(|problem| format!("{}\n", clean(problem))).collect();
     let keys: Vec<SourceKey> = found.iter().map(SourceKey::without_record).collect();
     let is_whole = async |key: &SourceKey| Ok(verify_key(&backup, &store, key).await.is_ok());
-    let (read, _) = each_key_doing("reading", &keys, is_whole).await;
+    let (read, _) = each_key("reading", &keys, is_whole).await;
 
     // Recheck the failed keys, since a concurrent backup may have collected or repaired their saves.
     let suspects: Vec<SourceKey> =
         read.into_iter().filter(|(_, is_whole)| !is_whole).map(|(key, _)| key.clone()).collect();
     let backup = Backup::open(&store).await?;
-    let (_, failures) =
-        each_key_doing("reading again", &suspects, |key| verify_key(&backup, &store, key)).await;
+    let (_, failures) = each_key("reading again", &suspects, |key| verify_key(&backup, &store, key)).await;
     let advice =
         format!("{problems}`holdfast files backup {url} --read-all` repairs what the cluster still has.");
     failures.check("the backup cannot restore all saves of", &advice)?;
@@ -64,12 +64,10 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     let spinner = progress::spinner("the controllers are reading their copies");
     let mut faulty_polls = 0;
     // Remember each replica that is seen complete: under steady writes, all may never be complete at once.
-    let mut whole = Vec::new();
+    let mut whole = BTreeSet::new();
     loop {
         let done = status.controllers.iter().filter(|copy| !copy.verifying && fault(copy).is_none());
         whole.extend(done.map(|copy| copy.member));
-        whole.sort_unstable();
-        whole.dedup();
         let pending: Vec<_> =
             status.controllers.iter().filter(|copy| !whole.contains(&copy.member)).collect();
         if pending.is_empty() {
@@ -93,19 +91,14 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     let repairs = |copies: &[CopyStatus]| copies.iter().map(|copy| copy.repaired_objects).sum::<u64>();
     let repaired = repairs(&status.controllers).saturating_sub(repairs(&before.controllers));
     let controllers = count(whole.len() as u64, "controller");
-    out.result(
-        &status,
-        &format!("the files on {controllers} are whole; repaired {}", count(repaired, "object")),
-    )
+    let text = format!("the files on {controllers} are whole; repaired {}", count(repaired, "object"));
+    out.result(&status, &text)
 }
 
 fn fault(copy: &CopyStatus) -> Option<String> {
     if copy.lost_keys > 0 {
-        Some(format!(
-            "no controller has the last save of {}: {}",
-            count(copy.lost_keys, "key"),
-            copy.lost.join(", ")
-        ))
+        let keys = count(copy.lost_keys, "key");
+        Some(format!("no controller has the last save of {keys}: {}", copy.lost.join(", ")))
     } else if copy.damaged_objects > 0 {
         Some(format!("it cannot repair {}", count(copy.damaged_objects, "damaged object")))
     } else if copy.problem.is_some() {

@@ -94,7 +94,7 @@ pub(super) async fn run(
     } else {
         None
     };
-    let records = source.records().await?;
+    let records = client.list_files_and_code().await?;
     let epoch = claim(&source, claims, &target, &stores, &records).await?;
     let is_half_done =
         AtomicBool::new(stores.iter().any(|store| store.url == target.url() && store.keys > 0));
@@ -107,7 +107,7 @@ pub(super) async fn run(
     }
 
     let first_keys = mover.source.keys(&records).await?;
-    let (first, failures) = each_key(&first_keys, |key| mover.copy_last(key, None)).await;
+    let (first, failures) = each_key("copying", &first_keys, |key| mover.copy_last(key, None)).await;
     failures.check("cannot copy", NOT_COPIED_ADVICE)?;
     let result = |keys: usize| json!({ "source": from, "target": to, "epoch": epoch, "keys": keys, "switched": !args.prepare });
     if args.prepare {
@@ -161,13 +161,11 @@ impl Mover<'_> {
     /// Switches the keys to the target store, provided that the operator has drained the drones. Returns the
     /// number of keys, and the steps that are left for the operator.
     async fn finish_by_hand(&self, present: &Present<'_>) -> Result<(usize, String), CliError> {
-        let records = self.source.records().await?;
+        let records = self.client.list_files_and_code().await?;
         let obstacles = obstacles(&self.busy_keys(&records), &self.drones_of_source().await?);
         if obstacles.is_empty() {
-            return Ok((
-                self.move_keys(&records, present).await?,
-                next_steps(self.source.store.url(), self.target.url()),
-            ));
+            let moved = self.move_keys(&records, present).await?;
+            return Ok((moved, next_steps(self.source.store.url(), self.target.url())));
         }
         Err(CliError::Failed(format!(
             "the saves of {} are copied to {}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones drain NAME \
@@ -187,7 +185,8 @@ impl Mover<'_> {
         let moved = self.stop_and_move(machines, present).await?;
         let notes = machines.switch(self.source.store.url(), self.target.url()).await?;
         // Check again: until the settings changed, a starting drone could still create a key in the source.
-        let late = self.source.records().await?.iter().any(|it| it.store == self.source.store.url());
+        let records = self.client.list_files_and_code().await?;
+        let late = records.iter().any(|it| it.store == self.source.store.url());
         Ok((moved + if late { self.stop_and_move(machines, present).await? } else { 0 }, notes))
     }
 
@@ -214,7 +213,7 @@ impl Mover<'_> {
         let mut fewest = (usize::MAX, Instant::now());
         loop {
             machines.drain(&self.drones_of_source().await?).await?;
-            let records = self.source.records().await?;
+            let records = self.client.list_files_and_code().await?;
             let busy = self.busy_keys(&records);
             if busy.is_empty() {
                 return Ok(records);
@@ -249,7 +248,7 @@ impl Mover<'_> {
     /// Copies the saves that are not yet `present`, and switches the keys. Returns the number of keys.
     async fn move_keys(&self, records: &[FilesInfo], present: &Present<'_>) -> Result<usize, CliError> {
         let keys = self.source.keys(records).await?;
-        let (copied, failures) = each_key(&keys, |key| self.copy_last(key, Some(present))).await;
+        let (copied, failures) = each_key("copying", &keys, |key| self.copy_last(key, Some(present))).await;
         failures.check("cannot copy", NOT_COPIED_ADVICE)?;
         let advice = format!(
             "The other keys are in {}. Run this command again before you change the drones.",
@@ -301,7 +300,9 @@ impl Mover<'_> {
     /// Copies a save and its history. Returns that save, or the later one that has replaced it.
     async fn copy(&self, key: &SourceKey, save: Option<Save>) -> Result<Option<Save>, CliError> {
         let Some(save) = save else { return Ok(None) };
-        let completed = self.source.copy(key, save, &self.target).await?;
+        let files = key.files_in(&self.target);
+        let complete = |save: Save| files.complete(save.id, None, verified(&self.source.store));
+        let completed = self.source.with_latest(key, save, complete).await?;
         // Copy the whole remaining history, since only the store's garbage collector knows `--files-keep`.
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
         // Return the original `save` if its id is unchanged, because the cluster compares it with its record.
@@ -338,7 +339,7 @@ impl Mover<'_> {
                     };
                 }
                 if let Some(problem) = problem {
-                    failures.add(key, &clean(&problem));
+                    failures.add(&key.namespace, &key.name, &clean(&problem));
                 }
             }
             bar.inc(batch.len() as u64);
@@ -431,21 +432,14 @@ fn target_epoch(
     if claimed > source_epoch && Some(claimed) >= recorded {
         return Some(claimed);
     }
-    Some(
-        stores
-            .iter()
-            .filter_map(|store| store.epoch)
-            .fold(claimed.max(source_epoch), u64::max)
-            .saturating_add(1),
-    )
+    let latest = stores.iter().filter_map(|store| store.epoch).fold(claimed.max(source_epoch), u64::max);
+    Some(latest.saturating_add(1))
 }
 
 /// Returns the keys in the store at `url` whose drones may hold unsaved changes.
 fn open_keys<'r>(records: &'r [FilesInfo], url: &str) -> Vec<&'r FilesInfo> {
-    records
-        .iter()
-        .filter(|it| it.store == url && !matches!(it.state, FilesState::Saved | FilesState::Deleted))
-        .collect()
+    let is_open = |it: &&FilesInfo| !matches!(it.state, FilesState::Saved | FilesState::Deleted);
+    records.iter().filter(|it| it.store == url).filter(is_open).collect()
 }
 
 fn with_states(keys: &[&FilesInfo]) -> Vec<String> {

@@ -65,7 +65,7 @@ pub(crate) async fn fill(
     // rerun would mistake that cluster for an ancestor of this one.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
-    let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
+    let (filled, failures) = each_key("copying", &keys, |key| copy_key(key, &from, built_in)).await;
     failures.check("cannot copy", "The store is not taken over. Run this command again.")?;
     let copied = filled.iter().filter(|(_, it)| it.copied.is_some()).count();
     out.note(&format!("copied {} from {url}", count(copied as u64, "key")));
