@@ -20,30 +20,17 @@ fn row_with_count(info: &FilesInfo) -> Vec<Cell> {
     row
 }
 
-/// The number of keys and their bytes, by namespace.
-#[derive(Default)]
-struct Totals(BTreeMap<String, (u64, u64)>);
-
-impl Totals {
-    fn add(&mut self, info: &FilesInfo) {
-        if info.state != FilesState::Deleted {
-            let (keys, all_bytes) = self.0.entry(info.namespace.clone()).or_default();
-            *keys += 1;
-            *all_bytes += bytes(info);
-        }
-    }
-
-    fn table(&self, limit: usize) -> String {
-        let mut totals: Vec<_> = self.0.iter().collect();
-        totals.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
-        table(totals.into_iter().take(limit).map(|(namespace, (keys, bytes))| {
-            vec![
-                Cell::Maybe("NAMESPACE", namespace.clone()),
-                Cell::Right("KEYS", keys.to_string()),
-                Cell::Right("TOTAL SIZE", HumanBytes(*bytes).to_string()),
-            ]
-        }))
-    }
+/// Formats the `limit` largest of `totals`, which holds the number of keys and their bytes by namespace.
+fn totals_table(totals: BTreeMap<String, (u64, u64)>, limit: usize) -> String {
+    let mut totals = Vec::from_iter(totals);
+    totals.sort_by_key(|(_, (_, bytes))| Reverse(*bytes));
+    table(totals.into_iter().take(limit).map(|(namespace, (keys, bytes))| {
+        vec![
+            Cell::Maybe("NAMESPACE", namespace),
+            Cell::Right("KEYS", keys.to_string()),
+            Cell::Right("TOTAL SIZE", HumanBytes(bytes).to_string()),
+        ]
+    }))
 }
 
 /// Lists keys with files. Controllers sort only by name, so sorting by size has to read every page, and then
@@ -62,11 +49,15 @@ pub(super) async fn run(
         return listing::print(&files, out, none, text::row);
     }
     let mut pages = std::pin::pin!(client.list_files(filter));
-    let mut totals = Totals::default();
+    let mut totals = BTreeMap::<String, (u64, u64)>::new();
     let mut largest = BTreeMap::new();
     let mut count = 0_usize;
     while let Some(info) = pages.try_next().await? {
-        totals.add(&info);
+        if info.state != FilesState::Deleted {
+            let (keys, all_bytes) = totals.entry(info.namespace.clone()).or_default();
+            *keys += 1;
+            *all_bytes += bytes(&info);
+        }
         largest.insert((Reverse(bytes(&info)), count), info);
         count += 1;
         if count > limit {
@@ -77,5 +68,8 @@ pub(super) async fn run(
         out.note(&format!("only the largest {limit} keys are shown; raise --limit to see more"));
     }
     listing::print(&largest.into_values().collect::<Vec<_>>(), out, none, row_with_count)?;
-    if out.json || totals.0.is_empty() { Ok(()) } else { out.text(&format!("\n{}", totals.table(limit))) }
+    if out.json || totals.is_empty() {
+        return Ok(());
+    }
+    out.text(&format!("\n{}", totals_table(totals, limit)))
 }
