@@ -5,12 +5,17 @@ use crate::common::output::Out;
 use holdfast_api::http::ClockOffsets;
 use holdfast_api::time::ClusterTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
+use tokio::time::Instant;
 
 const DEADLINE_MS: u64 = 2_000;
 
 /// Returns the current cluster time, the only time comparable with those of keys and backends.
 pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientError> {
     Ok(ClusterTime::from_ms(client.get_cluster().await?.cluster_time))
+}
+
+pub(crate) fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Converts cluster time to wall-clock time. The default has no offsets, and converts nothing.

@@ -18,7 +18,7 @@ pub(crate) mod sharing;
 pub(crate) mod stores;
 
 pub(crate) use args::{ANY_MS, KeyArgs, json_object};
-pub(crate) use clock::{Clock, cluster_now};
+pub(crate) use clock::{Clock, cluster_now, elapsed_ms};
 pub(crate) use confirm::{ask_number, ask_value, confirm};
 pub(crate) use error::{CliError, MACHINE_CONFIG};
 pub(crate) use output::{Cell, Out, fields, table};

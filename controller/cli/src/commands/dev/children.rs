@@ -2,6 +2,7 @@
 
 use super::plan::Process;
 use crate::common::CliError;
+use crate::common::format::signal;
 use futures::future::select_all;
 use holdfast_guard::processes;
 use nix::sys::prctl::{set_child_subreaper, set_pdeathsig};
@@ -28,13 +29,12 @@ const EXIT_POLL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
 pub(crate) struct Running {
-    pub(crate) label: String,
+    pub(crate) process: Process,
     pub(crate) pid: u32,
-    pub(crate) log: PathBuf,
     child: Child,
     ended: bool,
-    /// The arguments of [`start`], for a restart.
-    started_as: (PathBuf, Process, Signal),
+    program: PathBuf,
+    orphan_signal: Signal,
 }
 
 /// Starts `program`, which gets `orphan_signal` if this process dies. Must be called on the main thread, since the kernel
@@ -72,15 +72,8 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
     }
     let child = command.spawn().map_err(|error| failed("starting", error))?;
     let pid = child.id().unwrap_or_default();
-    let started_as = (program.to_owned(), process.clone(), orphan_signal);
-    Ok(Running {
-        label: process.label.clone(),
-        pid,
-        log: process.log.clone(),
-        child,
-        ended: false,
-        started_as,
-    })
+    let program = program.to_owned();
+    Ok(Running { process: process.clone(), pid, child, ended: false, program, orphan_signal })
 }
 
 impl Running {
@@ -91,7 +84,7 @@ impl Running {
     /// Kills the process and its descendants, to simulate the loss of their machine. For a drone, also kills
     /// the backends in `data_dir` that an earlier drone process started.
     pub(crate) async fn kill_tree(&mut self, data_dir: Option<&Path>) -> std::io::Result<()> {
-        let root = self.child.id().and_then(|pid| i32::try_from(pid).ok());
+        let root = self.unreaped_pid().map(Pid::as_raw);
         // Send SIGSTOP to all of them first, so that none can report the death of another.
         self.signal(Signal::SIGSTOP);
         let mut handles = BTreeMap::new();
@@ -114,22 +107,20 @@ impl Running {
 
     pub(crate) fn restart(&mut self) -> Result<u32, CliError> {
         if self.ended {
-            let (program, process, orphan_signal) = &self.started_as;
-            *self = start(program, process, *orphan_signal)?;
+            *self = start(&self.program, &self.process, self.orphan_signal)?;
         }
         Ok(self.pid)
     }
 
-    fn signal(&self, signal: Signal) {
-        // A reaped child has no id, so a reused pid is never signalled. An error means that it just exited.
-        if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = kill(Pid::from_raw(pid), signal);
-        }
+    /// Returns `None` once the child is reaped, so that a reused pid is never signalled.
+    fn unreaped_pid(&self) -> Option<Pid> {
+        i32::try_from(self.child.id()?).ok().map(Pid::from_raw)
     }
 
-    fn kill_group(&self) {
-        if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
-            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
+    fn signal(&self, signal: Signal) {
+        if let Some(pid) = self.unreaped_pid() {
+            // An error means that the process has just exited.
+            let _ = kill(pid, signal);
         }
     }
 }
@@ -184,15 +175,13 @@ pub(crate) async fn next_end(children: &mut [Running]) -> (usize, ExitStatus) {
         return std::future::pending().await;
     }
     let ((index, status), ..) = select_all(waits).await;
-    if let Some(running) = children.get_mut(index) {
-        running.ended = true;
-    }
+    children[index].ended = true;
     // A child that cannot be waited for counts as ended.
     (index, status.unwrap_or_default())
 }
 
 pub(crate) fn any_alive(children: &[Running]) -> bool {
-    children.iter().any(|running| !running.ended)
+    children.iter().any(Running::is_alive)
 }
 
 /// How long to wait for children to exit after the first SIGTERM, and after the second.
@@ -216,7 +205,9 @@ pub(crate) async fn stop(children: &mut [Running], timeouts: StopTimeouts, hurry
         // Ignore the timeout: the remaining children are killed below.
         let _ = timeout(timeouts.second, all_ended(children)).await;
     }
-    children.iter().for_each(Running::kill_group);
+    for pid in children.iter().filter_map(Running::unreaped_pid) {
+        let _ = killpg(pid, Signal::SIGKILL);
+    }
     all_ended(children).await;
 }
 
@@ -229,10 +220,7 @@ async fn all_ended(children: &mut [Running]) {
 pub(crate) fn described(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
         (Some(code), _) => format!("exit code {code}"),
-        (None, Some(signal)) => match Signal::try_from(signal) {
-            Ok(signal) => format!("killed by {signal}"),
-            Err(_) => format!("killed by signal {signal}"),
-        },
+        (None, Some(number)) => format!("killed by {}", signal(number)),
         (None, None) => "status unknown".to_owned(),
     }
 }

@@ -18,8 +18,10 @@ use nix::unistd::geteuid;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::time::timeout;
 
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
@@ -97,8 +99,9 @@ impl ControlConnection {
         serde_json::from_str(&line).ok()
     }
 
-    pub(super) async fn reply<T: DeserializeOwned>(&mut self) -> Result<T, CliError> {
-        let reply: Option<Result<T, String>> = self.receive().await;
+    /// Waits up to `limit` for dev's next message.
+    pub(super) async fn reply<T: DeserializeOwned>(&mut self, limit: Duration) -> Result<T, CliError> {
+        let reply = timeout(limit, self.receive::<Result<T, String>>()).await.map_err(|_| dev_is_busy())?;
         reply.unwrap_or_else(|| Err("`holdfast dev` has stopped".to_owned())).map_err(CliError::Failed)
     }
 
@@ -106,4 +109,11 @@ impl ControlConnection {
         // Ignore errors: if dev has exited, the next read fails.
         let _ = self.0.shutdown().await;
     }
+}
+
+pub(super) fn dev_is_busy() -> CliError {
+    CliError::Failed(
+        "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in progress"
+            .to_owned(),
+    )
 }

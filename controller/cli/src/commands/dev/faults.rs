@@ -45,12 +45,8 @@ fn find<'a>(victim: &Victim, plan: &'a Plan) -> Option<(usize, Option<&'a Path>)
     match victim {
         Victim::Controller { url } => Some((plan.controllers.iter().position(|it| it.url == *url)?, None)),
         Victim::Drone { cluster, name, .. } => {
-            let (index, drone) = plan
-                .drones
-                .iter()
-                .enumerate()
-                .find(|(_, it)| it.name == *name && plan.cluster == *cluster)?;
-            Some((plan.controllers.len() + index, Some(&drone.data_dir)))
+            let index = plan.drones.iter().position(|it| it.name == *name && plan.cluster == *cluster)?;
+            Some((plan.controllers.len() + index, Some(&plan.drones[index].data_dir)))
         }
     }
 }
@@ -63,13 +59,11 @@ fn describe(victim: &Victim) -> String {
 }
 
 async fn kill(child: &mut Running, data_dir: Option<&Path>, wipe: bool) -> Result<Killed, CliError> {
-    child
-        .kill_tree(data_dir)
-        .await
-        .map_err(|error| CliError::io(format!("killing {}", child.label), error))?;
+    let label = child.process.label.clone();
+    child.kill_tree(data_dir).await.map_err(|error| CliError::io(format!("killing {label}"), error))?;
     if wipe && let Some(dir) = data_dir {
         holdfast_files::remove_tree(dir)
             .map_err(|error| CliError::io(format!("removing {}", dir.display()), error))?;
     }
-    Ok(Killed { label: child.label.clone(), pid: child.pid })
+    Ok(Killed { label, pid: child.pid })
 }

@@ -3,7 +3,7 @@
 use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
 use crate::common::format::{cause, duration, key};
-use crate::common::{CliError, Out, if_found};
+use crate::common::{CliError, Out, elapsed_ms, if_found};
 use clap::Subcommand;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::NotFound;
@@ -49,7 +49,7 @@ pub(super) async fn run(
             urls.join(", ")
         ))
     })?;
-    let welcome: Welcome = timeout(limit, dev.reply()).await.map_err(|_| ready::dev_is_busy())??;
+    let welcome: Welcome = dev.reply(limit).await?;
     // Retry failed connections for the whole timeout, since the victim may be the only controller.
     let options = RequestOptions { all_unreachable_ms: options.deadline_ms, ..options };
     let client = Client::new(welcome.controller_urls.clone())?.with_options(options);
@@ -227,18 +227,15 @@ impl Failover<'_> {
     }
 
     async fn kill(&mut self, victim: &Victim) -> Result<Killed, CliError> {
-        self.dev
-            .send(victim)
-            .await
-            .map_err(|error| CliError::Failed(format!("`holdfast dev` has stopped: {error}")))?;
-        timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())?
+        let sent = self.dev.send(victim).await;
+        sent.map_err(|error| CliError::Failed(format!("`holdfast dev` has stopped: {error}")))?;
+        self.dev.reply(self.limit).await
     }
 
     async fn restart(&mut self) -> Result<(), CliError> {
         if !std::mem::replace(&mut self.is_restarted, true) {
             self.dev.finish().await;
-            let _pid: u32 =
-                timeout(self.limit, self.dev.reply()).await.map_err(|_| ready::dev_is_busy())??;
+            let _pid: u32 = self.dev.reply(self.limit).await?;
         }
         Ok(())
     }
@@ -272,8 +269,4 @@ fn keys_kept(kept: usize, held: usize) -> String {
 
 fn lease_left_ms(key: &KeyInfo) -> u64 {
     u64::try_from(key.expires_in_ms).unwrap_or_default()
-}
-
-fn elapsed_ms(since: Instant) -> u64 {
-    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }

@@ -20,7 +20,7 @@ pub(crate) use ready::await_dev_cluster;
 
 use crate::common::format::duration;
 use crate::common::interrupt::Signals;
-use crate::common::{ANY_MS, CliError, Out, sibling_program};
+use crate::common::{ANY_MS, CliError, Out, elapsed_ms, sibling_program};
 use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
 use clap::{Args, Subcommand};
 use control::ControlSockets;
@@ -49,7 +49,7 @@ const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
 /// Allowed number of drones. The limit is 26 because their names differ by one letter.
 const DEV_DRONES: RangeInclusive<u16> = 0..=26;
 /// How long controllers, and then drones, may take to be ready.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_MS_MAX: u64 = 60_000;
 /// Timeout of one readiness request. It exceeds the time that a controller takes to respond "not ready".
 const READY_ATTEMPT_MS: u64 = 2_000;
 /// Shutdown timeouts for drones and the proxy. Drones first stop their backends, within 36 s.
@@ -121,21 +121,15 @@ struct DataDir {
 
 impl DataDir {
     fn new(given: Option<&Path>) -> Result<Self, CliError> {
-        match given {
-            Some(path) => {
-                let failed = |error| CliError::io(format!("making {}", path.display()), error);
-                std::fs::create_dir_all(path).map_err(failed)?;
-                // Canonicalize, because keys record their store's URL, which must be the same on every run.
-                Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None })
-            }
-            None => {
-                let temporary = tempfile::Builder::new()
-                    .prefix("holdfast-dev-")
-                    .tempdir()
-                    .map_err(|error| CliError::io("creating a temporary directory", error))?;
-                Ok(Self { path: temporary.path().to_owned(), temporary: Some(temporary) })
-            }
+        if let Some(path) = given {
+            let failed = |error| CliError::io(format!("making {}", path.display()), error);
+            std::fs::create_dir_all(path).map_err(failed)?;
+            // Canonicalize, because keys record their store's URL, which must be the same on every run.
+            return Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None });
         }
+        let temporary = TempDir::with_prefix("holdfast-dev-")
+            .map_err(|error| CliError::io("creating a temporary directory", error))?;
+        Ok(Self { path: temporary.path().to_owned(), temporary: Some(temporary) })
     }
 
     fn remove(self) -> Result<(), CliError> {
@@ -236,9 +230,8 @@ async fn live(
         children.push(start(&programs.drone, &drone.process, DRONE_ORPHANED)?);
     }
     children.push(start(&programs.proxy, &plan.proxy.process, PROXY_ORPHANED)?);
-    if !get_ready("the drones, the proxy and the store", ready::serving(&client, plan), children, signals)
-        .await?
-    {
+    let serving = ready::serving(&client, plan);
+    if !get_ready("the drones, the proxy and the store", serving, children, signals).await? {
         return Ok(());
     }
     let summary = Summary {
@@ -246,7 +239,7 @@ async fn live(
         children,
         dir: &dir.path,
         temporary: dir.temporary.is_some(),
-        took_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+        took_ms: elapsed_ms(begun),
         program: std::env::args().next().unwrap_or_else(|| "holdfast".to_owned()),
     };
     if out.json {
@@ -265,23 +258,20 @@ async fn get_ready(
     signals: &mut Signals,
 ) -> Result<bool, CliError> {
     tokio::select! {
-        ready = timeout(READY_MAX, ready) => match ready {
+        ready = timeout(Duration::from_millis(READY_MS_MAX), ready) => match ready {
             Ok(_) => Ok(true),
             Err(_) => Err(CliError::Failed(format!(
                 "{what} were not ready after {}.{}",
-                duration(u64::try_from(READY_MAX.as_millis()).unwrap_or(u64::MAX)),
+                duration(READY_MS_MAX),
                 children.iter().map(log_end).collect::<String>()
             ))),
         },
         _ = signals.next() => Ok(false),
         (index, status) = next_end(children) => {
-            let running = children.get(index);
-            Err(CliError::Failed(format!(
-                "{} exited before it was ready ({}).{}",
-                running.map_or("a process", |running| running.label.as_str()),
-                described(status),
-                running.map(log_end).unwrap_or_default()
-            )))
+            let running = &children[index];
+            let label = &running.process.label;
+            let how = described(status);
+            Err(CliError::Failed(format!("{label} exited before it was ready ({how}).{}", log_end(running))))
         }
     }
 }
@@ -302,13 +292,12 @@ async fn watch(
                 () = faults::serve(command, plan, children, out) => {}
             },
             (index, status) = next_end(children) => {
-                if let Some(running) = children.get(index) {
-                    out.note(&format!(
-                        "{} (pid {}) exited unexpectedly: {}; its log: {}. It stays down until you restart `holdfast dev`; \
-                         only a cluster with --data-dir keeps its data",
-                        running.label, running.pid, described(status), running.log.display()
-                    ));
-                }
+                let Running { process, pid, .. } = &children[index];
+                out.note(&format!(
+                    "{} (pid {pid}) exited unexpectedly: {}; its log: {}. It stays down until you restart \
+                     `holdfast dev`; only a cluster with --data-dir keeps its data",
+                    process.label, described(status), process.log.display()
+                ));
             }
         }
     }
@@ -344,7 +333,7 @@ fn reserve_ports(plan: &Plan) -> Result<Vec<OwnedFd>, CliError> {
 /// Returns the last lines of a process's log, each prefixed with the process's label.
 fn log_end(running: &Running) -> String {
     let read = || -> std::io::Result<String> {
-        let mut file = std::fs::File::open(&running.log)?;
+        let mut file = std::fs::File::open(&running.process.log)?;
         let length = file.metadata()?.len();
         file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
         let mut tail = Vec::new();
@@ -352,5 +341,5 @@ fn log_end(running: &Running) -> String {
         Ok(String::from_utf8_lossy(&tail).into_owned())
     };
     let tail = read().unwrap_or_else(|error| error.to_string());
-    tail.lines().map(|line| format!("\n  {}: {line}", running.label)).collect()
+    tail.lines().map(|line| format!("\n  {}: {line}", running.process.label)).collect()
 }

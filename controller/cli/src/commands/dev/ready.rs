@@ -1,6 +1,6 @@
 //! Waits for the parts of a dev cluster to become ready. The callers apply the timeouts.
 
-use super::control::{ControlConnection, Welcome};
+use super::control::{ControlConnection, Welcome, dev_is_busy};
 use super::plan::{Plan, are_default};
 use crate::common::CliError;
 use futures::TryStreamExt;
@@ -29,13 +29,6 @@ pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant
         Ok(None) => Err(CliError::Failed("`holdfast dev` has stopped; its output says why".to_owned())),
         Err(_) => Err(dev_is_busy()),
     }
-}
-
-pub(super) fn dev_is_busy() -> CliError {
-    CliError::Failed(
-        "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in progress"
-            .to_owned(),
-    )
 }
 
 /// Forms the cluster, unless the data directories already belong to one. Retries until all members respond.

@@ -42,34 +42,27 @@ impl Summary<'_> {
 
     pub(crate) fn text(&self) -> String {
         let plan = self.plan;
-        let mut lines = vec![
-            format!(
-                "{} and {} are ready after {}",
-                count(plan.controllers.len() as u64, "controller"),
-                count(plan.drones.len() as u64, "drone"),
-                duration(self.took_ms)
-            ),
-            String::new(),
-        ];
+        let mut text = format!(
+            "{} and {} are ready after {}\n\n",
+            count(plan.controllers.len() as u64, "controller"),
+            count(plan.drones.len() as u64, "drone"),
+            duration(self.took_ms)
+        );
         let controllers = plan.controllers.iter().map(|c| c.url.as_str());
-        let wheres = controllers.chain(plan.drones.iter().map(|_| "")).chain([plan.proxy.url.as_str()]);
-        for (running, url) in self.children.iter().zip(wheres) {
-            lines.push(format!("  {:13} {url:22} pid {}", running.label, running.pid));
+        let urls = controllers.chain(plan.drones.iter().map(|_| "")).chain([plan.proxy.url.as_str()]);
+        for (running, url) in self.children.iter().zip(urls) {
+            text += &format!("  {:13} {url:22} pid {}\n", running.process.label, running.pid);
         }
+        text += "\n";
+        text.extend(plan.controllers.first().map(|first| format!("  the console is at {}/\n", first.url)));
         let end = if self.temporary { " (removed on exit)" } else { "" };
-        lines.push(String::new());
-        lines.extend(plan.controllers.first().map(|first| format!("  the console is at {}/", first.url)));
-        lines.push(format!("  data and logs in {}{end}", self.dir.display()));
-        lines.push(format!("  the files of keys (connect --files) are saved in {}", plan.store_url));
-        lines.push(String::new());
-        lines.push("Try:".to_owned());
-        lines.push(String::new());
-        lines.push(format!("  {} connect --key hello --wait -- {}", self.called(), sample_backend()));
-        lines.push(format!("  {} keys list", self.called()));
-        lines.push(format!("  {} dev kill leader", self.called()));
-        lines.push(String::new());
-        lines.push("Ctrl-C stops everything.".to_owned());
-        lines.join("\n")
+        text += &format!("  data and logs in {}{end}\n", self.dir.display());
+        text += &format!("  the files of keys (connect --files) are saved in {}\n", plan.store_url);
+        text += "\nTry:\n\n";
+        text += &format!("  {} connect --key hello --wait -- {}\n", self.called(), sample_backend());
+        text += &format!("  {} keys list\n", self.called());
+        text += &format!("  {} dev kill leader\n", self.called());
+        text + "\nCtrl-C stops everything."
     }
 
     /// Returns the command prefix for examples, with `--controller` unless the controllers are the default.
