@@ -2,14 +2,14 @@ pub(crate) mod env_file;
 pub(crate) mod spawn_args;
 
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
-use crate::common::{ANY_MS, CliError, Clock, Out, fields, json_object};
+use crate::common::{ANY_MS, CliError, Clock, Out, elapsed_ms, fields, json_object};
 use clap::Args;
-use futures::{Stream, TryStreamExt};
+use futures::TryStreamExt;
 use holdfast_api::http::{
     BackendStatusMessage, ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, TOKEN_TTL_MS,
 };
 use holdfast_api::{BackendStatus, KeyConfig, TerminationReason};
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
 use spawn_args::SpawnArgs;
@@ -93,7 +93,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
         out.text(&shown(&response, &clock))?;
     }
     let end = match args.wait {
-        true => wait(&client, &mut response, Duration::from_millis(args.wait_timeout_ms), out).await,
+        true => wait(&client, &mut response, args.wait_timeout_ms, out).await,
         false => Ok(()),
     };
     // Print the result even if the backend did not become ready.
@@ -104,12 +104,8 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
 fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     let spawn_config = args.spawn.config(&args.pool)?;
     let needs_name = !args.namespace.is_empty() || !args.tag.is_empty();
-    let key = match &args.key {
-        Some(name) => Some(name.clone()),
-        // Generate a name here, since the controllers do so only for a key without namespace and tag.
-        None if needs_name => Some(format!("lk-{:032x}", rand::random::<u128>())),
-        None => None,
-    };
+    // Generate a name here, since the controllers do so only for a key without namespace and tag.
+    let key = args.key.clone().or_else(|| needs_name.then(|| format!("lk-{:032x}", rand::random::<u128>())));
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
         return Err(CliError::Usage(
             "--key-url needs a --template, from which the URL starts the key".to_owned(),
@@ -163,34 +159,28 @@ fn status_lines(response: &ConnectResponse) -> String {
 async fn wait(
     client: &Client,
     response: &mut ConnectResponse,
-    limit: Duration,
+    limit_ms: u64,
     out: &Out,
 ) -> Result<(), CliError> {
     if response.status == BackendStatus::Ready && response.address.is_some() {
         return Ok(());
     }
     response.address = None;
-    let stream = client.status_stream(&response.backend_id);
-    match timeout(limit, follow(client, stream, response, out)).await {
+    match timeout(Duration::from_millis(limit_ms), follow(client, response, out)).await {
         Ok(end) => end,
         Err(_) => Err(CliError::Failed(format!(
             "{0} is not ready after {1}; it is {2}. It must listen on $HOST:$PORT; see `holdfast backends \
              logs {0}`, or wait longer with --wait-timeout",
             response.backend_id,
-            duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
+            duration(limit_ms),
             response.status
         ))),
     }
 }
 
-async fn follow(
-    client: &Client,
-    stream: impl Stream<Item = Result<BackendStatusMessage, ClientError>>,
-    response: &mut ConnectResponse,
-    out: &Out,
-) -> Result<(), CliError> {
+async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> Result<(), CliError> {
     let begun = Instant::now();
-    let mut stream = pin!(stream);
+    let mut stream = pin!(client.status_stream(&response.backend_id));
     while let Some(mut message) = stream.try_next().await? {
         // The public status stream redacts paths and URLs, so fetch the full message.
         if message.message.as_ref().is_some_and(|text| text.contains('…'))
@@ -198,8 +188,7 @@ async fn follow(
         {
             message.message = backend.message.or(message.message);
         }
-        let waited_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        out.note(&format!("{:>7}  {}", duration(waited_ms), described(&message)));
+        out.note(&format!("{:>7}  {}", duration(elapsed_ms(begun)), described(&message)));
         response.status = message.status;
         match message.status {
             BackendStatus::Terminated => {

@@ -213,15 +213,13 @@ impl SpawnArgs {
 
 impl How {
     fn files_config(&self) -> FilesConfig {
-        let default = FilesConfig::default();
-        let mut config = FilesConfig::default();
+        let mut config = FilesConfig::default().with_exclude(&self.exclude);
+        config.save = self.save.unwrap_or(config.save);
+        config.every_seconds = self.every_seconds.unwrap_or(config.every_seconds);
+        config.on_loss = self.on_loss.unwrap_or(config.on_loss);
         config.max_bytes = self.max_bytes;
         config.max_files = self.max_files;
         config
-            .with_exclude(&self.exclude)
-            .with_save(self.save.unwrap_or(default.save))
-            .with_every_seconds(self.every_seconds.unwrap_or(default.every_seconds))
-            .with_on_loss(self.on_loss.unwrap_or(default.on_loss))
     }
 
     fn environment(&self) -> Result<Map<String, Value>, CliError> {
