@@ -60,7 +60,7 @@ pub(crate) async fn run(
             let updated = client.resume_cluster().await?;
             let text =
                 if updated { "keys are granted and renewed again" } else { "the cluster is not stopped" };
-            out.result(&DrainResult { updated, remaining: None }, text)
+            print_update(updated, text, out)
         }
         ClusterCommand::FormatLevel { level: None, .. } => {
             let info = client.get_cluster().await?;
@@ -69,10 +69,7 @@ pub(crate) async fn run(
         ClusterCommand::FormatLevel { level: Some(level), force } => {
             let updated = client.raise_format_level_with(level, force).await?;
             let before = if updated { "now" } else { "already" };
-            out.result(
-                &DrainResult { updated, remaining: None },
-                &format!("the format level is {before} {level}"),
-            )
+            print_update(updated, &format!("the format level is {before} {level}"), out)
         }
         ClusterCommand::MaxTtl { max_ttl_ms } => {
             let updated = client.raise_max_ttl(max_ttl_ms).await?;
@@ -80,11 +77,21 @@ pub(crate) async fn run(
                 "the longest ttl is {}\nNote it down, since a restore may ask for it.",
                 duration(max_ttl_ms)
             );
-            out.result(&DrainResult { updated, remaining: None }, &text)
+            print_update(updated, &text, out)
         }
-        ClusterCommand::TransferLeader { to } => transfer::run(client, urls, to, out).await,
+        ClusterCommand::TransferLeader { to } => {
+            let updated = transfer::transfer(client, urls, to).await?;
+            let text =
+                if updated { "the leader has handed over" } else { "that member is already the leader" };
+            print_update(updated, text, out)
+        }
         ClusterCommand::Drill(args) => drill::run(client, urls, args, out).await,
     }
+}
+
+/// Prints `text` or, as JSON, whether the command has changed anything.
+fn print_update(updated: bool, text: &str, out: &Out) -> Result<(), CliError> {
+    out.result(&DrainResult { updated, remaining: None }, text)
 }
 
 fn format_levels(info: &ClusterInfo) -> String {
@@ -109,12 +116,8 @@ async fn init(
     for url in urls {
         match client.init_cluster_at(url.as_str(), init).await {
             Ok(formed) => {
-                let members: Vec<String> = formed
-                    .members
-                    .iter()
-                    .map(|member| format!("{} at {}", member.id, member.peer_addr))
-                    .collect();
-                let members = members.join(", ");
+                let members = formed.members.iter().map(|it| format!("{} at {}", it.id, it.peer_addr));
+                let members = Vec::from_iter(members).join(", ");
                 let id = &formed.cluster_id;
                 // Wait for the first leader. Until then, only this controller has the member list.
                 if !elects_first_leader(client, url).await {
@@ -249,7 +252,7 @@ pub(crate) async fn wait_for_vote(
 }
 
 async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Result<(), CliError> {
-    checksum.number().map_err(|error| CliError::Usage(error.to_string()))?;
+    checksum.number()?;
     let updated = client.accept_checksum(&checksum).await?;
     let Checksum { index, value } = &checksum;
     let text = if updated {
@@ -260,7 +263,7 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
     } else {
         format!("checksum {value} at index {index} was already accepted")
     };
-    out.result(&DrainResult { updated, remaining: None }, &text)
+    print_update(updated, &text, out)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
-use crate::common::format::{clean, count, or_dash, time, yes_no};
+use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
 use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
@@ -186,12 +186,8 @@ fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
 fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
     let is_reached =
         |member: &&MemberInfo| member.answers == Some(true) || round_trip_ms(view, member.id).is_some();
-    view.members
-        .iter()
-        .filter(is_reached)
-        .map(|member| member.id)
-        .filter(|id| !views.contains_key(id))
-        .collect()
+    let reached = view.members.iter().filter(is_reached).map(|member| member.id);
+    reached.filter(|id| !views.contains_key(id)).collect()
 }
 
 /// Returns a problem of `member` that `findings` lacks: one that the member reports itself, or its being
@@ -325,20 +321,18 @@ fn shown(status: &Status) -> String {
     let notes: String = notes.map(|note| format!("\nnote: {}", clean(note))).collect();
     let measured_by = if view.members.len() > 1 { view.answered_by } else { None };
     let leader_id = if view.no_leader.is_none() { view.leader } else { None };
+    let leader = match (leader_id, leader_of(view).and_then(|leader| leader.url.as_deref())) {
+        (Some(id), Some(url)) => format!("{id} at {url}"),
+        (Some(id), None) => id.to_string(),
+        (None, _) => "none".to_owned(),
+    };
     let head = fields(&[
         ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
-        (
-            "leader",
-            match (leader_id, leader_of(view).and_then(|leader| leader.url.as_deref())) {
-                (Some(id), Some(url)) => format!("{id} at {url}"),
-                (Some(id), None) => id.to_string(),
-                (None, _) => "none".to_owned(),
-            },
-        ),
+        ("leader", leader),
         ("term", view.term.to_string()),
         ("cluster time", time(view.cluster_time)),
         ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
-        ("max ttl", view.max_ttl_ms.map(crate::common::format::duration).unwrap_or_default()),
+        ("max ttl", view.max_ttl_ms.map(duration).unwrap_or_default()),
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
         ("replicas", agreement(&view.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),

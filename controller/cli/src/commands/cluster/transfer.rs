@@ -1,19 +1,7 @@
 use super::status::leader_of;
-use crate::common::{CliError, Out};
+use crate::common::CliError;
 use holdfast_api::ControllerUrl;
-use holdfast_api::http::DrainResult;
 use holdfast_client::{Client, ClientError};
-
-pub(super) async fn run(
-    client: &Client,
-    urls: &[ControllerUrl],
-    to: Option<u64>,
-    out: &Out,
-) -> Result<(), CliError> {
-    let updated = transfer(client, urls, to).await?;
-    let text = if updated { "the leader has handed over" } else { "that member is already the leader" };
-    out.result(&DrainResult { updated, remaining: None }, text)
-}
 
 /// Transfers leadership to member `to`, or to any other voter, and fails unless that member leads afterwards.
 /// Returns false if `to` was already the leader.

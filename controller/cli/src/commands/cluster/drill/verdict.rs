@@ -139,10 +139,8 @@ fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
     };
     let limit = exact_duration(criteria.pause_ms_max);
     let writes = count(evidence.counts.writes, "write");
-    (
-        grade,
-        format!("the longest pause in {writes} was {}ms; the limit is {limit}", evidence.longest_pause_ms),
-    )
+    let pause_ms = evidence.longest_pause_ms;
+    (grade, format!("the longest pause in {writes} was {pause_ms}ms; the limit is {limit}"))
 }
 
 fn leases(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
