@@ -20,12 +20,13 @@ use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_files::{DirectoryUse, check_directory};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-const ANSWER_MAX: Duration = Duration::from_secs(2);
+const ANSWER_MS_MAX: u64 = 2_000;
 /// How long clock rates are measured. A 10 ms difference in response times gives an error of 0.3 %.
 const CLOCK_WINDOW: Duration = Duration::from_secs(3);
 const SYNCS: usize = 50;
@@ -68,6 +69,10 @@ impl Grade {
     }
 }
 
+fn not_checked(what: &str, why: impl Display) -> Diagnosis {
+    Grade::Warn.of(what, format!("not checked: {why}"))
+}
+
 pub(crate) async fn run(
     client: &Client,
     urls: &[ControllerUrl],
@@ -107,10 +112,7 @@ pub(crate) async fn run(
 
 /// Checks the controllers from this machine. Also returns whether the cluster is only a key store.
 async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bool) {
-    let brief = client.with_options(RequestOptions {
-        attempt_ms: u64::try_from(ANSWER_MAX.as_millis()).unwrap_or(u64::MAX),
-        ..client.options().clone()
-    });
+    let brief = client.with_options(RequestOptions { attempt_ms: ANSWER_MS_MAX, ..client.options().clone() });
     let asked = join_all(urls.iter().map(async |url| {
         let begun = Instant::now();
         (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())
@@ -151,13 +153,13 @@ async fn paths(client: &Client) -> Vec<Diagnosis> {
     const WHAT: &str = "proxy to drone";
     let paths = match client.proxy_paths().await {
         Ok(paths) => paths,
-        Err(error) => return vec![Grade::Warn.of(WHAT, format!("not checked: {error}"))],
+        Err(error) => return vec![not_checked(WHAT, error)],
     };
     let working = (paths.working > 0)
         .then(|| Grade::Ok.of(WHAT, format!("{} connected", count(paths.working, "pair"))));
     let blocked =
         paths.blocked.iter().map(|path| Grade::Fail.of(WHAT, format!("{path}: {OPEN_BACKEND_PORTS}")));
-    let unchecked = paths.unchecked.iter().map(|why| Grade::Warn.of(WHAT, format!("not checked: {why}")));
+    let unchecked = paths.unchecked.iter().map(|why| not_checked(WHAT, why));
     working.into_iter().chain(blocked).chain(unchecked).collect()
 }
 
@@ -187,8 +189,8 @@ fn versions(info: &ClusterInfo, own: &str) -> Diagnosis {
 /// Checks that this machine can reach every member's peer address, as a controller here would have to.
 async fn peers(info: &ClusterInfo) -> Vec<Diagnosis> {
     let tried = join_all(info.members.iter().map(async |member| {
-        let connected = timeout(ANSWER_MAX, holdfast_resolver::connect(&member.peer_addr)).await;
-        let problem = match connected {
+        let connect = holdfast_resolver::connect(&member.peer_addr);
+        let problem = match timeout(Duration::from_millis(ANSWER_MS_MAX), connect).await {
             Ok(Ok(_)) => return None,
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer".to_owned(),
@@ -222,17 +224,12 @@ async fn clock(client: &Client) -> Option<Diagnosis> {
 fn clock_finding(own_ms: u64, leader_ms: u64, unsure_ms: u64) -> Diagnosis {
     let off_ms = own_ms.abs_diff(leader_ms).saturating_sub(unsure_ms);
     let tenths = off_ms * 1_000 / leader_ms.max(1);
-    let percent = format!("{}.{} %", tenths / 10, tenths % 10);
-    let tolerance = CLOCK_RATE_TOLERANCE_PERCENT;
-    let advice = "find out whose clock is wrong";
+    let off = format!("{}.{} % off the leader's", tenths / 10, tenths % 10);
+    let allowed = format!("leases allow for {CLOCK_RATE_TOLERANCE_PERCENT} %");
     match tenths / 10 {
         0 => Grade::Ok.of("clock rate", "within 1 % of the leader's"),
-        percents if percents < tolerance => Grade::Warn
-            .of("clock rate", format!("{percent} off the leader's; leases allow for {tolerance} %")),
-        _ => Grade::Fail.of(
-            "clock rate",
-            format!("{percent} off the leader's, and leases allow for {tolerance} %: {advice}"),
-        ),
+        1..CLOCK_RATE_TOLERANCE_PERCENT => Grade::Warn.of("clock rate", format!("{off}; {allowed}")),
+        _ => Grade::Fail.of("clock rate", format!("{off}, and {allowed}: find out whose clock is wrong")),
     }
 }
 
@@ -293,7 +290,7 @@ fn millis(us: u128) -> String {
 async fn drone() -> Vec<Diagnosis> {
     let guarantees = match drone_guarantees().await {
         Ok(guarantees) => guarantees,
-        Err(why) => return vec![Grade::Warn.of("drone", format!("not checked: {why}"))],
+        Err(why) => return vec![not_checked("drone", why)],
     };
     let graded = |of: Guarantee| {
         let grade = if of.is_good { Grade::Ok } else { Grade::Warn };

@@ -1,7 +1,7 @@
 //! Sends one request through each proxy to a test backend, and checks that the backend's write is saved.
 
 use super::backend::BACKEND_ARGUMENT;
-use super::{Diagnosis, Grade, millis};
+use super::{Diagnosis, Grade, millis, not_checked};
 use crate::common::format::cause;
 use crate::common::http;
 use crate::machine::layout::PROXY_CA;
@@ -12,6 +12,7 @@ use holdfast_api::machine::MachineRole;
 use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
 use holdfast_client::{Client, ClientError, ClientTls};
 use serde_json::json;
+use std::error::Error;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -31,7 +32,7 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
     let name = format!("doctor-{}", nix::unistd::gethostname().unwrap_or_default().to_string_lossy());
     let (backend, lacks_files) = match start(client, &name).await {
         Ok(started) => started,
-        Err(finding) => return vec![finding],
+        Err(error) => return vec![not_checked("backend", error)],
     };
     let mut findings = vec![wait_until_ready(client, &backend).await];
     if findings.iter().all(|finding| finding.grade == Grade::Ok) {
@@ -39,7 +40,7 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
         let has_written = visits.iter().any(|finding| finding.grade == Grade::Ok);
         findings.extend(visits);
         match lacks_files {
-            Some(why) => findings.push(Grade::Warn.of("save", format!("not checked: {why}"))),
+            Some(why) => findings.push(not_checked("save", why)),
             None if has_written => findings.push(check_save(client, &name).await),
             None => {}
         }
@@ -52,31 +53,28 @@ pub(super) async fn run(client: &Client, ca: Option<&Path>) -> Vec<Diagnosis> {
 }
 
 /// Starts the test backend with files. If no drone accepts that, starts it without and returns the refusal.
-async fn start(client: &Client, name: &str) -> Result<(ConnectResponse, Option<ClientError>), Diagnosis> {
-    let unchecked = |why: &dyn std::fmt::Display| Grade::Warn.of("backend", format!("not checked: {why}"));
-    let program = std::env::current_exe().map_err(|error| unchecked(&error))?;
-    let connect = async |files: Option<serde_json::Value>| {
-        let mut request = json!({
-            "key": {"name": name, "namespace": NAMESPACE},
-            "wait_ms": 2_000,
-            "spawn_config": {
-                "executable": {"command": [program.to_string_lossy(), BACKEND_ARGUMENT]},
-                "lifetime_limit_seconds": LIFETIME_SECONDS,
-            },
-        });
-        if let Some(files) = files {
-            request["spawn_config"]["files"] = files;
-        }
-        let request: ConnectRequest = serde_json::from_value(request).map_err(|error| unchecked(&error))?;
-        Ok(client.connect_key(&request).await)
-    };
-    let refusal = match connect(Some(json!({}))).await? {
-        Ok(backend) => return Ok((backend, None)),
+async fn start(
+    client: &Client,
+    name: &str,
+) -> Result<(ConnectResponse, Option<ClientError>), Box<dyn Error>> {
+    let program = std::env::current_exe()?;
+    let mut request: ConnectRequest = serde_json::from_value(json!({
+        "key": {"name": name, "namespace": NAMESPACE},
+        "wait_ms": 2_000,
+        "spawn_config": {
+            "executable": {"command": [program.to_string_lossy(), BACKEND_ARGUMENT]},
+            "lifetime_limit_seconds": LIFETIME_SECONDS,
+            "files": {},
+        },
+    }))?;
+    let refusal = match client.connect_key(&request).await {
         Err(error) if error.kind() == Some(ApiErrorKind::NoDroneAvailable) => error,
-        Err(error) => return Err(unchecked(&error)),
+        backend => return Ok((backend?, None)),
     };
-    let backend = connect(None).await?.map_err(|error| unchecked(&error))?;
-    Ok((backend, Some(refusal)))
+    if let Some(config) = &mut request.spawn_config {
+        config.files = None;
+    }
+    Ok((client.connect_key(&request).await?, Some(refusal)))
 }
 
 async fn wait_until_ready(client: &Client, backend: &ConnectResponse) -> Diagnosis {
@@ -123,19 +121,16 @@ async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Dia
         {
             visited = visit(&address, scheme, host, path, None).await;
         }
-        findings.push(match visited {
-            Ok(200) => Grade::Ok.of(
-                "proxy",
-                format!("{address} passes a write on in {}", millis(began.elapsed().as_micros())),
-            ),
-            Ok(status) => {
-                Grade::Fail.of("proxy", format!("{address} responds with {status}; its log says why"))
+        let took = millis(began.elapsed().as_micros());
+        let (grade, says) = match visited {
+            Ok(200) => (Grade::Ok, format!("{address} passes a write on in {took}")),
+            Ok(status) => (Grade::Fail, format!("{address} responds with {status}; its log says why")),
+            Err(error) => {
+                let why = holdfast_tls::explain(&error).unwrap_or(error.to_string());
+                (if_unreachable, format!("{address}: {why}"))
             }
-            Err(error) => if_unreachable.of(
-                "proxy",
-                format!("{address}: {}", holdfast_tls::explain(&error).unwrap_or(error.to_string())),
-            ),
-        });
+        };
+        findings.push(grade.of("proxy", says));
     }
     findings
 }
@@ -161,6 +156,6 @@ async fn check_save(client: &Client, name: &str) -> Diagnosis {
             "save",
             files.problem.unwrap_or_else(|| "the write was acknowledged, but is not saved".to_owned()),
         ),
-        Err(error) => Grade::Warn.of("save", format!("not checked: {error}")),
+        Err(error) => not_checked("save", error),
     }
 }
