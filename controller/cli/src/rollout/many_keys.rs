@@ -61,11 +61,8 @@ impl Setback {
     fn of_pinned(pinned: &[PinnedKey], working: usize) -> Option<Self> {
         let failed = Vec::from_iter(pinned.iter().filter(|it| it.backend.is_some()).map(|it| named(&it.key)));
         let text = format!("fails on {}", first_few(&failed));
-        is_broken(failed.len(), working).then(|| Self {
-            text,
-            backend: None,
-            is_broken: should_roll_back(working),
-        })
+        let setback = Self { text, backend: None, is_broken: should_roll_back(working) };
+        is_broken(failed.len(), working).then_some(setback)
     }
 }
 
@@ -104,12 +101,8 @@ impl Restarter<'_> {
                     continue;
                 }
                 // Skip a key that an operator has suspended meanwhile, since a connect would still start it.
-                if self
-                    .client
-                    .get_key(&key.key.name, &key.key.namespace)
-                    .await
-                    .is_ok_and(|it| !it.allow_renew)
-                {
+                let held = self.client.get_key(&key.key.name, &key.key.namespace).await;
+                if held.is_ok_and(|it| !it.allow_renew) {
                     continue;
                 }
                 rollout.restarted += 1;
@@ -146,8 +139,8 @@ impl Restarter<'_> {
                 }
                 Restarted::TimedOut(why) if key.was_failing => rollout.failing.push(why),
                 Restarted::TimedOut(why) => {
-                    let setback =
-                        Setback { text: format!("does not start: {why}"), backend: None, is_broken: true };
+                    let text = format!("does not start: {why}");
+                    let setback = Setback { text, backend: None, is_broken: true };
                     return Ok(Rollout { stopped_by: Some(setback), ..rollout });
                 }
             }

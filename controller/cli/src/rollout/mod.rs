@@ -7,7 +7,7 @@ pub(crate) mod pinned;
 
 use crate::common::format::{clean, duration, named};
 use crate::common::listing::newest_backends;
-use crate::common::{Out, cluster_now};
+use crate::common::{ANY_MS, Out, cluster_now};
 use decisions::{TemplateKey, key_id, keys_of, suspect_versions};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::{BackendFailing, Forbidden, KeyHeld, NoDroneAvailable};
@@ -44,7 +44,7 @@ const OUTPUT_WAIT: Duration = Duration::from_secs(10);
 pub(crate) struct StartTimeout {
     /// How long one start of a key may take; a key gets two starts
     // Replaces the global flag, whose default is shorter than a backend's grace period and start.
-    #[arg(long = "timeout", value_name = "DURATION", default_value = "6m", value_parser = duration_ms("timeout", 0..=u64::MAX))]
+    #[arg(long = "timeout", value_name = "DURATION", default_value = "6m", value_parser = duration_ms("timeout", ANY_MS))]
     pub(crate) timeout_ms: u64,
 }
 

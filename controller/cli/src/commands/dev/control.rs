@@ -113,7 +113,8 @@ impl ControlConnection {
 
 pub(super) fn dev_is_busy() -> CliError {
     CliError::Failed(
-        "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in progress"
+        "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in \
+         progress"
             .to_owned(),
     )
 }

@@ -1,5 +1,5 @@
-use crate::common::KeyArgs;
 use crate::common::listing::Limit;
+use crate::common::{ANY_MS, KeyArgs};
 use crate::help::RESTORES;
 use clap::{Args, Subcommand};
 use holdfast_api::FieldError;
@@ -46,7 +46,7 @@ Example:
         #[command(flatten)]
         key: KeyArgs,
         /// How long to wait for the save
-        #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
+        #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "10m", value_parser = duration_ms("wait-timeout", ANY_MS))]
         wait_timeout_ms: u64,
         /// Keep the save under this name until `holdfast files forget`
         #[arg(long = "name", value_name = "SAVE", value_parser = save_name)]
@@ -157,7 +157,7 @@ pub(crate) struct BackupArgs {
     pub(super) with_controllers: bool,
     /// Keep hourly generations for a day, and daily ones for this long; 0 keeps only the last. The target
     /// records it for later runs. A target without a record keeps 7d
-    #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", 0..=u64::MAX))]
+    #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", ANY_MS))]
     pub(super) keep_ms: Option<u64>,
     /// Read and repair everything in the target, and not only this run's share
     #[arg(long)]
