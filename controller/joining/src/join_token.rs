@@ -1,14 +1,13 @@
 //! The argument of `holdfast join`: `hfjoin1.ADDRESSES.FINGERPRINT.SECRET`, each part in base64url.
 
-use data_encoding::{BASE64, BASE64URL_NOPAD};
+use crate::pem::encode_certificate;
+use data_encoding::BASE64URL_NOPAD;
+use holdfast_tls::certificates_in;
 use holdfast_types::FieldError;
 use holdfast_types::address::check_host_port;
 use sha2::{Digest, Sha256};
 
 const PREFIX: &str = "hfjoin1.";
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const END: &str = "-----END CERTIFICATE-----";
-const PEM_LINE_BYTES: usize = 48;
 /// Maximum number of addresses in a token. `holdfast join` connects to all of them at once.
 const ADDRESSES_MAX: usize = 64;
 
@@ -24,8 +23,7 @@ pub struct JoinToken {
 impl JoinToken {
     /// Creates a token with a new secret. Returns `None` if `ca` is not a certificate in PEM.
     pub fn new(addresses: Vec<String>, ca: &str) -> Option<Self> {
-        let body: String = ca.split_once(BEGIN)?.1.split_once(END)?.0.split_whitespace().collect();
-        let fingerprint = Sha256::digest(BASE64.decode(body.as_bytes()).ok()?).into();
+        let fingerprint = Sha256::digest(certificates_in(ca).first()?).into();
         Some(Self { addresses, fingerprint, secret: rand::random() })
     }
 
@@ -64,8 +62,7 @@ impl JoinToken {
     /// Finds the certificate in the DER `chain` that matches the token's fingerprint, and returns it in PEM.
     pub fn find_ca(&self, chain: &[Vec<u8>]) -> Option<String> {
         let der = chain.iter().find(|der| <[u8; 32]>::from(Sha256::digest(der)) == self.fingerprint)?;
-        let lines: String = der.chunks(PEM_LINE_BYTES).map(|line| BASE64.encode(line) + "\n").collect();
-        Some(format!("{BEGIN}\n{lines}{END}\n"))
+        Some(encode_certificate(der))
     }
 }
 
