@@ -7,7 +7,6 @@ use crate::machine::install::tolerance;
 use crate::machine::layout::{BACKUP_ENV, CA, CLUSTER_DATA, Layout, SETTINGS, delete, set_aside};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
-use crate::machine::settings_files::variables;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
@@ -167,7 +166,7 @@ async fn wait_until_known(
     options: &RequestOptions,
 ) -> Result<(), CliError> {
     // Use the backup token, because the machine's own token is not allowed to list machines.
-    let token = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default()).remove("HOLDFAST_TOKEN");
+    let token = layout.read_variables(BACKUP_ENV)?.remove("HOLDFAST_TOKEN");
     let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
     // Use a new client for each request, because a reused one would learn the leader and ask it, not `url`.
     let reporting_to = async |url: String| {

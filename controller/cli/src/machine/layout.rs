@@ -1,11 +1,13 @@
 //! The paths and permissions of a machine's files, and atomic writes to them.
 
 use super::args::DirArgs;
+use super::settings_files::variables;
 use crate::common::{CliError, every};
 use backon::Retryable;
 use holdfast_api::time::WallTime;
 use holdfast_joining::Purpose;
 use nix::unistd::{Uid, User};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -175,6 +177,11 @@ impl Layout {
         }
     }
 
+    /// Reads the variables of the settings file `name`. A missing file has none.
+    pub(crate) fn read_variables(&self, name: &str) -> Result<BTreeMap<String, String>, CliError> {
+        Ok(variables(&self.read(name)?.unwrap_or_default()))
+    }
+
     pub(crate) fn write(&self, name: &str, text: &str) -> Result<(), CliError> {
         let path = self.path(name);
         let write = || {
@@ -185,10 +192,8 @@ impl Layout {
                 dir.push(part);
                 DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
                 chown(&dir, None, group)?;
-                fs::set_permissions(
-                    &dir,
-                    Permissions::from_mode(if group.is_some() { 0o750 } else { 0o700 }),
-                )?;
+                let dir_mode = if group.is_some() { 0o750 } else { 0o700 };
+                fs::set_permissions(&dir, Permissions::from_mode(dir_mode))?;
                 above.sync_all()?;
             }
             let mut file = tempfile::NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, &dir)?;

@@ -3,7 +3,6 @@
 use super::layout::{Layout, PROXY_CA, PROXY_ENV, certificate};
 use super::record::Machine;
 use super::renew::is_operator_issued;
-use super::settings_files::variables;
 use crate::common::{CliError, http};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{MachineReport, connect_host};
@@ -45,7 +44,7 @@ pub(crate) fn address_in(
     file: &str,
     variable: &str,
 ) -> Result<Option<SocketAddr>, CliError> {
-    let value = variables(&layout.read(file)?.unwrap_or_default()).remove(variable);
+    let value = layout.read_variables(file)?.remove(variable);
     let address = value.and_then(|text| text.parse::<SocketAddr>().ok());
     Ok(address
         .map(|address| if address.ip().is_unspecified() { machine.at(address.port()) } else { address }))
@@ -71,7 +70,7 @@ async fn check_proxy(
         _ => return Ok(Err(format!("its proxy is not running at {listen}"))),
     };
     // Read the certificate's path from the settings: the operator may use another file, or end TLS elsewhere.
-    if let Some(file) = variables(&layout.read(PROXY_ENV)?.unwrap_or_default()).get("HOLDFAST_TLS_CERT") {
+    if let Some(file) = layout.read_variables(PROXY_ENV)?.get("HOLDFAST_TLS_CERT") {
         report.proxy_address = Some(listen.to_string());
         let Ok(Ok(chain)) = timeout(RESPONSE_DEADLINE, presented_chain(stream, None)).await else {
             return Ok(Err(format!("its proxy does not respond at {listen}")));

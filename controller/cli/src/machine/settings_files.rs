@@ -207,8 +207,13 @@ pub(crate) fn variables(text: &str) -> BTreeMap<String, String> {
 
 /// Returns `text` with the `new` variables appended, replacing any of the same names.
 pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> String {
-    let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !new.contains_key(name)));
-    kept.flat_map(|line| [line, "\n"]).collect::<String>() + &variable_lines(new)
+    without_variables(text, |name| new.contains_key(name)) + &variable_lines(new)
+}
+
+/// Returns `text` without the lines that assign a variable whose name `is_removed`.
+pub(super) fn without_variables(text: &str, is_removed: impl Fn(&str) -> bool) -> String {
+    let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !is_removed(name)));
+    kept.flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Returns a drone's settings `text` with its isolation variables replaced by `isolation`.
@@ -218,10 +223,7 @@ pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> Strin
     if !isolation.allow_inbound.is_empty() {
         new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
     }
-    let is_replaced = |name: &String| name == ISOLATE_VARIABLE || name == INBOUND_VARIABLE;
-    let kept: String =
-        text.split_inclusive('\n').filter(|line| !variables(line).keys().any(is_replaced)).collect();
-    with_variables(&kept, &new)
+    with_variables(&without_variables(text, |name| name == INBOUND_VARIABLE), &new)
 }
 
 pub(crate) struct MemberUpdate<'a> {

@@ -5,7 +5,7 @@ use super::layout::{
     STORE_CA, delete,
 };
 use super::services::{self, Service, has_systemd};
-use super::settings_files::{variables, with_isolation, with_variables};
+use super::settings_files::{variables, with_isolation, with_variables, without_variables};
 use super::store::{CREDENTIALS, merged};
 use crate::common::CliError;
 use holdfast_api::machines::{IsolationSettings, Joined, SETTINGS_LEVEL, SettingsVersion, SharedSettings};
@@ -59,10 +59,9 @@ impl Applied {
 pub(crate) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
     let pending = format!("{AUTHORITY}/{PENDING_FILE}");
     layout.update(&pending, &serde_json::json!(authority).to_string())?;
-    authority
-        .files()
-        .iter()
-        .try_for_each(|(name, text)| layout.update(&format!("{AUTHORITY}/{name}"), text))?;
+    for (name, text) in authority.files() {
+        layout.update(&format!("{AUTHORITY}/{name}"), &text)?;
+    }
     delete(&layout.path(&pending))
 }
 
@@ -90,9 +89,9 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
         api_ca.iter().try_for_each(|api_ca| layout.update(CA, api_ca))?;
         layout.update(PROXY_CA, &proxy_ca)?;
     }
-    AuthorityDir::pending(&layout.path(AUTHORITY))
-        .iter()
-        .try_for_each(|pending| write_authority(layout, pending))?;
+    if let Some(pending) = AuthorityDir::pending(&layout.path(AUTHORITY)) {
+        write_authority(layout, &pending)?;
+    }
     // Do not overwrite the authority directory if it already has this version or a later, locally made one.
     let own = AuthorityDir::read(&layout.path(AUTHORITY)).map(|own| own.settings.version);
     if let Some(cas) = cas
@@ -106,13 +105,9 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     // Credentials that were replaced in the version already applied here count as new too, because two
     // concurrent changes can have the same version number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
+    let store_ca = (STORE_CA, settings.store_ca.as_deref());
     if is_new(settings.store_rotated_in)
-        && let Some(text) = with_credentials(
-            layout,
-            DRONE_ENV,
-            &settings.store_variables,
-            (STORE_CA, settings.store_ca.as_deref()),
-        )?
+        && let Some(text) = with_credentials(layout, DRONE_ENV, &settings.store_variables, store_ca)?
     {
         write_drone_settings(layout, &text)?;
     }
@@ -154,9 +149,7 @@ fn with_moved_store(layout: &Layout, settings: &SharedSettings) -> Result<Option
         layout.update(STORE_CA, ca)?;
         new.insert(CA_VARIABLE.to_owned(), layout.path(STORE_CA).display().to_string());
     }
-    let is_of_store = |name: &String| name.starts_with("AWS_") || name == CA_VARIABLE;
-    let kept: String =
-        text.split_inclusive('\n').filter(|line| !variables(line).keys().any(is_of_store)).collect();
+    let kept = without_variables(&text, |name| name.starts_with("AWS_") || name == CA_VARIABLE);
     Ok(Some(with_variables(&kept, &new)))
 }
 

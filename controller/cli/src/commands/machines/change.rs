@@ -9,7 +9,6 @@ use crate::machine::checks::failure;
 use crate::machine::layout::{AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_ENV, Layout, PROXY_CA, STORE_CA};
 use crate::machine::record::Machine;
 use crate::machine::services::has_systemd;
-use crate::machine::settings_files::variables;
 use crate::machine::shared::write_authority;
 use crate::machine::store::{CREDENTIALS, StoreAccess, StoreProbe, merged};
 use clap::Subcommand;
@@ -246,7 +245,7 @@ impl<'a> Change<'a> {
 
         let (own_settings, own_ca) = if backup { (BACKUP_ENV, BACKUP_CA) } else { (DRONE_ENV, STORE_CA) };
         let own = StoreAccess {
-            variables: variables(&self.layout.read(own_settings)?.unwrap_or_default()),
+            variables: self.layout.read_variables(own_settings)?,
             ca: self.layout.read(own_ca)?,
         };
         let tried = StoreAccess { variables: shared.clone(), ca: ca.clone() }

@@ -4,7 +4,6 @@
 use crate::common::CliError;
 use crate::machine::checks::failure;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLER_ENV, Layout};
-use crate::machine::settings_files::variables;
 use holdfast_files::COPY_MARKER;
 use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
@@ -17,7 +16,7 @@ struct RecordedMount {
 }
 
 pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
-    let settings = variables(&layout.read(CONTROLLER_ENV)?.unwrap_or_default());
+    let settings = layout.read_variables(CONTROLLER_ENV)?;
     let Some(files_dir) = settings.get("HOLDFAST_FILES_DIR") else { return Ok(()) };
     refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir))
         .map_or(Ok(()), |why| Err(failure(&[why])))

@@ -8,7 +8,6 @@ use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
-use crate::machine::settings_files::variables;
 use crate::machine::{self, archive, renew};
 use backon::Retryable;
 use holdfast_api::machine::MachineRole;
@@ -66,7 +65,7 @@ impl ThisMachine {
                     .to_owned(),
             ]));
         }
-        let backup_variables = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default());
+        let backup_variables = layout.read_variables(BACKUP_ENV)?;
         let admin_token = backup_variables.get("HOLDFAST_TOKEN").cloned().ok_or_else(|| {
             failure(&[format!(
                 "{} needs an admin token as HOLDFAST_TOKEN",

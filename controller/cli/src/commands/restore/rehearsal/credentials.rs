@@ -6,7 +6,6 @@ use crate::commands::restore::this_machine::ThisMachine;
 use crate::common::CliError;
 use crate::machine::layout::{DRONE_ENV, PROXY_ENV};
 use crate::machine::renew;
-use crate::machine::settings_files::variables;
 use std::path::Path;
 
 /// Records in `verdict` which of this machine's credentials would fail after restoring the backup `state`.
@@ -17,7 +16,7 @@ pub(super) fn check(
 ) -> Result<(), CliError> {
     let mut problems = renew::obstacles(&here.layout, &here.machine)?;
     for file in [DRONE_ENV, PROXY_ENV] {
-        let settings = variables(&here.layout.read(file)?.unwrap_or_default());
+        let settings = here.layout.read_variables(file)?;
         if let Some(token) = settings.get("HOLDFAST_TOKEN")
             && !has_token(state, token).map_err(|error| CliError::Failed(error.to_string()))?
         {
