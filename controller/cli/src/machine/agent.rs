@@ -35,23 +35,30 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     let machine = &Machine::read_existing(layout)?;
-    let common = &AgentState::default();
-    let mut reporter = Reporter::new(layout, machine, options, common);
+    let agent = &Agent {
+        layout,
+        machine,
+        options,
+        client: RefCell::default(),
+        renewal_failure: RefCell::default(),
+        members_failure: RefCell::default(),
+    };
+    let mut reporter = Reporter { next_in: REPORT_SOON, ..Reporter::default() };
     let certificates = async || {
         let renewed = renew::certificates(layout, machine, options).await.map_err(plain);
-        common.renewal_failure.replace(renewed.as_ref().err().map(ToString::to_string));
+        agent.renewal_failure.replace(renewed.as_ref().err().map(ToString::to_string));
         renewed
     };
     let controllers = async || -> Result<Vec<String>, CliError> {
-        let (_, client) = common.client(layout, machine, options)?;
+        let (_, client) = agent.client(options)?;
         let urls = client.own_machine().await?.controllers;
         let stored = members::store(layout, &urls);
-        common.members_failure.replace(stored.as_ref().err().map(ToString::to_string));
+        agent.members_failure.replace(stored.as_ref().err().map(ToString::to_string));
         Ok(Vec::from_iter(stored?.then(|| format!("the controllers are now {}", urls.join(",")))))
     };
     if !watch {
         let mut done = [certificates().await?, controllers().await?].concat();
-        match reporter.report().await {
+        match reporter.report(agent).await {
             Ok(lines) => done.extend(lines),
             // Only warn: a failed report must not hide that any due certificates were renewed.
             Err(error) => out.note(&format!("warning: {}", plain(error))),
@@ -63,7 +70,7 @@ pub(crate) async fn run(
     let ask_in = Cell::new(MEMBERS_PAUSE);
     let report_in = Cell::new(REPORT_SOON);
     let report = async || {
-        let done = reporter.report().await;
+        let done = reporter.report(agent).await;
         report_in.set(reporter.next_in);
         if !machine.has(MachineRole::Controller) {
             ask_in.set(reporter.next_in.max(MEMBERS_PAUSE));
@@ -105,35 +112,31 @@ async fn repeat(
     Ok(())
 }
 
-#[derive(Default)]
-struct AgentState {
+/// The state that the agent's three loops share.
+struct Agent<'a> {
+    layout: &'a Layout,
+    machine: &'a Machine,
+    options: &'a RequestOptions,
     /// The client, cached to reuse its connections, with the URLs for which it was built.
     client: RefCell<Option<(Vec<String>, Client)>>,
     renewal_failure: RefCell<Option<String>>,
     members_failure: RefCell<Option<String>>,
 }
 
-impl AgentState {
-    fn client(
-        &self,
-        layout: &Layout,
-        machine: &Machine,
-        options: &RequestOptions,
-    ) -> Result<(Vec<String>, Client), CliError> {
-        let urls = known_controllers(layout)?;
+impl Agent<'_> {
+    /// Returns the known controllers' URLs, and a client for them with `options`.
+    fn client(&self, options: &RequestOptions) -> Result<(Vec<String>, Client), CliError> {
+        let urls = known_controllers(self.layout)?;
         let client = match self.client.take() {
             Some((known, client)) if known == urls => client.with_options(options.clone()),
-            _ => machine.client_of(&urls, layout, options)?,
+            _ => self.machine.client_of(&urls, self.layout, options)?,
         };
         Ok(self.client.borrow_mut().insert((urls, client)).clone())
     }
 }
 
-struct Reporter<'a> {
-    layout: &'a Layout,
-    machine: &'a Machine,
-    options: RequestOptions,
-    common: &'a AgentState,
+#[derive(Default)]
+struct Reporter {
     /// The error from the last attempt to apply newer settings or to reload the drone.
     update_failure: Option<String>,
     /// Whether the last check found problems. Only two such checks in a row are reported, to ignore restarts.
@@ -144,31 +147,13 @@ struct Reporter<'a> {
     next_in: Duration,
 }
 
-impl<'a> Reporter<'a> {
-    fn new(
-        layout: &'a Layout,
-        machine: &'a Machine,
-        options: &RequestOptions,
-        common: &'a AgentState,
-    ) -> Self {
-        Self {
-            layout,
-            machine,
-            options: RequestOptions { attempt_ms: REPORT_MS_MAX, ..options.clone() },
-            common,
-            update_failure: None,
-            had_problems: false,
-            complete_since: None,
-            reloaded_at: None,
-            next_in: REPORT_SOON,
-        }
-    }
-
+impl Reporter {
     /// Reports to each controller, and acts on the responses. Fails if none responds.
-    async fn report(&mut self) -> Result<Vec<String>, CliError> {
-        let applied = Applied::read(self.layout)?;
-        let report = self.check(applied.clone().unwrap_or_default()).await;
-        let (urls, client) = self.common.client(self.layout, self.machine, &self.options)?;
+    async fn report(&mut self, agent: &Agent<'_>) -> Result<Vec<String>, CliError> {
+        let applied = Applied::read(agent.layout)?;
+        let report = self.check(agent, applied.clone().unwrap_or_default()).await;
+        let options = RequestOptions { attempt_ms: REPORT_MS_MAX, ..agent.options.clone() };
+        let (urls, client) = agent.client(&options)?;
         let sent =
             join_all(urls.iter().map(async |url| Ok((url, client.report_at(url, &report).await?)))).await;
         let (receipts, failures): (Vec<Result<_, CliError>>, Vec<_>) =
@@ -182,7 +167,7 @@ impl<'a> Reporter<'a> {
         let is_recent = !report.is_applied || self.applied_for().is_some_and(|time| time < NEXT_STEP);
         let is_settling = is_behind || (is_recent && report.problems.is_empty());
         self.next_in = Duration::from_millis(receipt.next_in_ms).max(REPORT_SOON);
-        let updated = self.update(&client, url, &receipt, is_behind).await.map_err(plain);
+        let updated = self.update(agent, &client, url, &receipt, is_behind).await.map_err(plain);
         if is_settling && updated.is_ok() {
             self.next_in = REPORT_SOON;
         }
@@ -196,20 +181,19 @@ impl<'a> Reporter<'a> {
         since.elapsed().checked_sub(holdfast_tls::reload_interval() + RELOAD_SLACK)
     }
 
-    async fn check(&mut self, applied: Applied) -> MachineReport {
-        let Self { layout, machine, .. } = *self;
+    async fn check(&mut self, agent: &Agent<'_>, applied: Applied) -> MachineReport {
+        let Agent { layout, machine, .. } = *agent;
         let checked = self_checks::run(layout, machine, &applied.domains).await;
         let mut report = checked.unwrap_or_else(|error| MachineReport {
             problems: vec![error.to_string()],
             ..MachineReport::default()
         });
-        let unstored = self.common.members_failure.borrow().clone();
+        let unstored = agent.members_failure.borrow().clone();
         report.problems.extend(unstored.map(|why| format!("it cannot store the controllers' URLs: {why}")));
-        let renewal = self.common.renewal_failure.borrow().clone();
+        let renewal = agent.renewal_failure.borrow().clone();
         report.problems.extend(renewal.map(|why| format!("it cannot renew a certificate: {why}")));
-        report
-            .problems
-            .extend(self.update_failure.iter().map(|why| format!("it cannot apply new settings: {why}")));
+        let unapplied = self.update_failure.as_ref();
+        report.problems.extend(unapplied.map(|why| format!("it cannot apply new settings: {why}")));
         let is_stale = is_drone_stale(layout).unwrap_or(true);
         if is_stale {
             report.problems.push(
@@ -233,15 +217,16 @@ impl<'a> Reporter<'a> {
 
     async fn update(
         &mut self,
+        agent: &Agent<'_>,
         client: &Client,
         url: &str,
         receipt: &ReportReceipt,
         is_behind: bool,
     ) -> Result<Vec<String>, CliError> {
-        let layout = self.layout;
+        let layout = agent.layout;
         let mut done = Vec::new();
         let notes_ttl =
-            self.machine.has(MachineRole::Controller) && noted_max_ttl_ms(layout) < Some(receipt.max_ttl_ms);
+            agent.machine.has(MachineRole::Controller) && noted_max_ttl_ms(layout) < Some(receipt.max_ttl_ms);
         let new = if is_behind { Some(client.shared_settings_at(url).await?) } else { None };
         // If `init`, `join` or `leave` holds the lock, skip the update until the next report.
         if (notes_ttl || new.is_some())
