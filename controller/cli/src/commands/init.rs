@@ -5,7 +5,7 @@ use crate::common::certificates::acme_request;
 use crate::common::{CliError, Out, every};
 use crate::machine;
 use crate::machine::args::{MachineArgs, domain};
-use crate::machine::checks::{self, verdict};
+use crate::machine::checks::{self, refused, verdict};
 use crate::machine::install::{self, POLL};
 use crate::machine::isolation;
 use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
@@ -186,14 +186,16 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
     };
     let Machine { name, address, .. } = earlier.clone();
     if unfinished.joins_ca.is_some() {
-        verdict(&["this machine has begun to join a cluster; repeat `holdfast join`, or run `holdfast leave --force`".to_owned()])?;
+        return Err(refused(
+            "this machine has begun to join a cluster; repeat `holdfast join`, or run `holdfast leave --force`",
+        ));
     }
     if given.name.as_ref().is_some_and(|given| *given != name)
         || given.address.is_some_and(|given| given != address)
         || roles.is_some_and(|given| given != earlier.roles)
     {
         let roles = holdfast_api::machine::roles_text(&earlier.roles);
-        verdict(&[repeat(&format!("--name {name} --address {address} --roles {roles}"))])?;
+        return Err(refused(repeat(&format!("--name {name} --address {address} --roles {roles}"))));
     }
     Ok((JoinRequest { seed: unfinished.seed, name, address, roles: earlier.roles }, true))
 }

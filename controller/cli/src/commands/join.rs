@@ -5,7 +5,7 @@ use crate::common::format::clean;
 use crate::common::{CliError, Out, every, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
-use crate::machine::checks::{self, verdict};
+use crate::machine::checks::{self, refused, verdict};
 use crate::machine::install;
 use crate::machine::isolation;
 use crate::machine::layout::{CA, Layout, RECORD, delete};
@@ -69,7 +69,9 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     let (ca, source) = progress::until("looking for the cluster", find_cluster(&token)).await?;
     if earlier.as_ref().is_some_and(|(_, unfinished)| unfinished.joins_ca.as_ref() != Some(&ca)) {
-        verdict(&["an init, or a join to another cluster, was interrupted here; repeat it, or run `holdfast leave --force`".to_owned()])?;
+        return Err(refused(
+            "an init, or a join to another cluster, was interrupted here; repeat it, or run `holdfast leave --force`",
+        ));
     }
     let ca_file = tempfile::NamedTempFile::new().and_then(|file| std::fs::write(&file, &ca).map(|()| file));
     let ca_file = ca_file.map_err(|error| CliError::io("writing a temporary file", error))?;

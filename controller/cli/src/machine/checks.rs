@@ -37,6 +37,11 @@ pub(crate) fn failure(problems: &[String]) -> CliError {
     CliError::Failed(format!("nothing was changed, because:{list}"))
 }
 
+/// Like [`failure`], for a single problem.
+pub(crate) fn refused(problem: impl Into<String>) -> CliError {
+    failure(&[problem.into()])
+}
+
 /// Returns the record of an interrupted run, if any. Fails if the machine has any other installation.
 pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
     if let Some(machine) = Machine::read(layout)? {

@@ -5,7 +5,7 @@ use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
 use crate::common::{CliError, Out, confirm, progress};
 use crate::machine::args::{DirArgs, domain};
-use crate::machine::checks::failure;
+use crate::machine::checks::{failure, refused, verdict};
 use crate::machine::layout::{AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_ENV, Layout, PROXY_CA, STORE_CA};
 use crate::machine::record::Machine;
 use crate::machine::services::has_systemd;
@@ -213,9 +213,7 @@ impl<'a> Change<'a> {
         let missing = CREDENTIALS.iter().filter(|name| !given.variables.contains_key(**name));
         let mut problems: Vec<_> = missing.map(|name| format!("{name} is not set")).collect();
         problems.extend(given.expiry_problem("a store"));
-        if !problems.is_empty() {
-            return Err(failure(&problems));
-        }
+        verdict(&problems)?;
         given.variables.retain(|name, _| CREDENTIALS.contains(&name.as_str()));
 
         let mut next = self.authority.clone();
@@ -252,7 +250,7 @@ impl<'a> Change<'a> {
             .at(&own)
             .try_store(&url, StoreProbe::Write)
             .await;
-        tried.map_err(|why| failure(&[format!("{url} cannot be used with these credentials: {why}")]))?;
+        tried.map_err(|why| refused(format!("{url} cannot be used with these credentials: {why}")))?;
         self.publish(next).await?;
         if !backup {
             self.ask_for_reloads();

@@ -2,7 +2,7 @@
 //! cannot check this, because the recorded mount point is set aside with the old controller's data.
 
 use crate::common::CliError;
-use crate::machine::checks::failure;
+use crate::machine::checks::verdict;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLER_ENV, Layout};
 use holdfast_files::COPY_MARKER;
 use serde::Deserialize;
@@ -18,8 +18,8 @@ struct RecordedMount {
 pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
     let settings = layout.read_variables(CONTROLLER_ENV)?;
     let Some(files_dir) = settings.get("HOLDFAST_FILES_DIR") else { return Ok(()) };
-    refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir))
-        .map_or(Ok(()), |why| Err(failure(&[why])))
+    let problem = refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir));
+    verdict(problem.as_slice())
 }
 
 fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {

@@ -8,7 +8,7 @@ use crate::commands::cluster::retry_if_changing;
 use crate::commands::snapshot;
 use crate::common::format::{duration, time};
 use crate::common::{CliError, Out, confirm, fields};
-use crate::machine::checks::failure;
+use crate::machine::checks::refused;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
 use crate::machine::shared::Applied;
@@ -57,11 +57,10 @@ async fn begin(
 ) -> Result<RestoreJournal, CliError> {
     let ThisMachine { layout, machine, .. } = here;
     if here.admin(machine.url())?.ready_at(&machine.url()).await == Ok(true) {
-        return Err(failure(&[
+        return Err(refused(
             "this cluster has a leader, so it needs no restore. To roll it back all the same, first \
-             run `systemctl disable --now holdfast-controller@1` on every controller's machine"
-                .to_owned(),
-        ]));
+             run `systemctl disable --now holdfast-controller@1` on every controller's machine",
+        ));
     }
     let given = args.backup.as_deref().map(|file| state::named(here, file)).transpose()?;
     let known = layout.read(MEMBERS)?.or(layout.read(CONTROLLERS)?).unwrap_or_default();

@@ -5,7 +5,7 @@ use super::this_machine::ThisMachine;
 use super::{left_behind, unfinished};
 use crate::commands::cluster::{retry_if_changing, wait_for_vote};
 use crate::common::{CliError, every};
-use crate::machine::checks::failure;
+use crate::machine::checks::refused;
 use crate::machine::install::POLL;
 use crate::machine::plain;
 use backon::Retryable;
@@ -26,16 +26,15 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     let client = here.admin(format!("https://{}", SocketAddr::new(*address, API_PORT)))?;
     let cluster = client.get_cluster().await.map_err(|error| match error.kind() {
-        Some(ApiErrorKind::Unauthorized) => failure(&["the restored cluster does not know this machine: it was \
+        Some(ApiErrorKind::Unauthorized) => refused("the restored cluster does not know this machine: it was \
              given up as lost, or has joined after the backup. Run `holdfast leave --force`, which sets its data \
-             aside, and join again"
-            .to_owned()]),
-        _ => failure(&[plain(error.into()).to_string()]),
+             aside, and join again"),
+        _ => refused(plain(error.into()).to_string()),
     })?;
     if cluster.cluster_id.as_ref() != Some(id) {
-        return Err(failure(&[format!(
+        return Err(refused(format!(
             "the controller at {address} is not of cluster {id}; use the command that `holdfast restore` has printed last"
-        )]));
+        )));
     }
     let change = SetMember { id: None, peer_addr: here.machine.peer_addr() };
     let is_member = cluster.members.iter().any(|member| member.peer_addr == change.peer_addr);

@@ -3,7 +3,7 @@
 use super::fence::{ControllerProbe, probe};
 use crate::common::format::shell_word;
 use crate::common::{CliError, Out, every};
-use crate::machine::checks::failure;
+use crate::machine::checks::refused;
 use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
 use crate::machine::record::Machine;
@@ -40,10 +40,11 @@ impl ThisMachine {
             (Some(machine), None) => machine,
             (present, Some(file)) => take_place_of(&layout, file, present).await?,
             (None, None) => {
-                return Err(failure(&["this machine is not part of a cluster. If none of the cluster's machines is \
+                return Err(refused(
+                    "this machine is not part of a cluster. If none of the cluster's machines is \
                      left, pass --settings with the archive from `holdfast machines save-settings`. For a cluster \
-                     that was installed by hand, use `holdfast snapshot restore`"
-                    .to_owned()]));
+                     that was installed by hand, use `holdfast snapshot restore`",
+                ));
             }
         };
         let here = Self::unchanged(layout, machine, options, out)?;
@@ -59,18 +60,14 @@ impl ThisMachine {
         out: Out,
     ) -> Result<Self, CliError> {
         if !machine.has(MachineRole::Controller) {
-            return Err(failure(&[
+            return Err(refused(
                 "this machine has no controller. Its drone and proxy follow a restore by \
-                 themselves"
-                    .to_owned(),
-            ]));
+                 themselves",
+            ));
         }
         let backup_variables = layout.read_variables(BACKUP_ENV)?;
         let admin_token = backup_variables.get("HOLDFAST_TOKEN").cloned().ok_or_else(|| {
-            failure(&[format!(
-                "{} needs an admin token as HOLDFAST_TOKEN",
-                layout.path(BACKUP_ENV).display()
-            )])
+            refused(format!("{} needs an admin token as HOLDFAST_TOKEN", layout.path(BACKUP_ENV).display()))
         })?;
         Ok(Self { layout, machine, backup_variables, admin_token, out, options })
     }
@@ -129,15 +126,15 @@ async fn take_place_of(layout: &Layout, file: &Path, present: Option<Machine>) -
     let Machine { name, address, .. } = &saved;
     match present {
         Some(present) if present.is_same(&saved) => Ok(present),
-        Some(present) => Err(failure(&[format!(
+        Some(present) => Err(refused(format!(
             "this machine has other settings, as {}. Leave out --settings, or run `holdfast leave --force` first",
             present.name
-        )])),
+        ))),
         None => {
             std::net::TcpListener::bind((*address, 0)).map_err(|error| {
-                failure(&[format!(
+                refused(format!(
                     "the settings are those of {name}, so this machine needs its address {address}: {error}"
-                )])
+                ))
             })?;
             archive::unpack(layout, file, &saved).await?;
             Ok(saved)
