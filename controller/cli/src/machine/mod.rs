@@ -29,16 +29,26 @@ use holdfast_api::{AccessToken, ControllerUrl};
 use holdfast_client::{Client, ClientTls, RequestOptions};
 use std::path::Path;
 
+/// Returns the controllers' `urls` with `token` attached, and the TLS settings that trust `ca`.
+pub(crate) fn access(
+    urls: &[String],
+    ca: &Path,
+    token: &str,
+) -> Result<(Vec<ControllerUrl>, ClientTls), CliError> {
+    let tls = ClientTls::new(Some(ca), None).map_err(|error| CliError::Failed(error.to_string()))?;
+    let token = AccessToken::parse("token", token)?;
+    let urls = urls.iter().map(|url| Ok(ControllerUrl::parse("controller", url)?.or_token(Some(&token))));
+    Ok((urls.collect::<Result<Vec<_>, CliError>>()?, tls))
+}
+
 pub(crate) fn client(
     urls: &[String],
     ca: &Path,
     token: &str,
     options: &RequestOptions,
 ) -> Result<Client, CliError> {
-    let tls = ClientTls::new(Some(ca), None).map_err(|error| CliError::Failed(error.to_string()))?;
-    let token = AccessToken::parse("token", token)?;
-    let urls = urls.iter().map(|url| Ok(ControllerUrl::parse("controller", url)?.or_token(Some(&token))));
-    Ok(Client::with_tls(&urls.collect::<Result<Vec<_>, CliError>>()?, &tls)?.with_options(options.clone()))
+    let (urls, tls) = access(urls, ca, token)?;
+    Ok(Client::with_tls(&urls, &tls)?.with_options(options.clone()))
 }
 
 /// Strips an error's hints about `--controller` and `--token-file`, which machine commands do not use.

@@ -1,13 +1,12 @@
 //! The steps of `holdfast restore` on the machine that creates the new cluster.
 
-use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
 use super::this_machine::ThisMachine;
 use super::{fence, state, stores, survivors, unfinished};
 use crate::commands::cluster::retry_if_changing;
 use crate::commands::snapshot;
 use crate::common::format::{duration, time};
-use crate::common::{CliError, Out, confirm, fields};
+use crate::common::{CliError, Out, fields};
 use crate::machine::checks::refused;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
@@ -18,9 +17,10 @@ use serde::Deserialize;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::Path;
 
-pub(super) async fn run(here: &ThisMachine, args: &RestoreArgs) -> Result<(), CliError> {
-    let backup = stores::open_backup(here, args.from.as_deref()).await?;
+pub(super) async fn run(here: &ThisMachine) -> Result<(), CliError> {
+    let backup = stores::open_backup(here).await?;
     let journal = match RestoreJournal::read(&here.layout)? {
         Some(journal) => {
             here.out.note(&format!(
@@ -30,9 +30,9 @@ pub(super) async fn run(here: &ThisMachine, args: &RestoreArgs) -> Result<(), Cl
             ));
             journal
         }
-        None => begin(here, args, backup.as_ref()).await?,
+        None => begin(here, backup.as_ref()).await?,
     };
-    finish(here, args, &journal, backup.as_ref()).await.map_err(unfinished)
+    finish(here, &journal, backup.as_ref()).await.map_err(unfinished)
 }
 
 /// The JSON output of `holdfast-controller restore`.
@@ -43,18 +43,29 @@ pub(super) struct RestoredCluster {
 }
 
 impl RestoredCluster {
-    pub(super) async fn make(flags: snapshot::RestoreArgs, out: &Out) -> Result<Self, CliError> {
-        serde_json::from_slice(&snapshot::make_data_dir(flags, &["--json"], out).await?)
+    /// Creates the data directory of this machine's controller from the backup `state`.
+    pub(super) async fn make(
+        here: &ThisMachine,
+        state: &Path,
+        quarantine: Option<String>,
+    ) -> Result<Self, CliError> {
+        let flags = snapshot::RestoreArgs {
+            file: state.to_owned(),
+            data_dir: here.layout.data.join(CONTROLLER_DATA),
+            advertise_peer: Some(here.machine.peer_addr()),
+            above_token: here.args.above_token,
+            quarantine,
+            keep_admin_tokens: true,
+            yes: true,
+            ..snapshot::RestoreArgs::default()
+        };
+        serde_json::from_slice(&snapshot::make_data_dir(flags, &Out { json: true }).await?)
             .map_err(|error| CliError::Failed(format!("holdfast-controller has printed no result: {error}")))
     }
 }
 
 /// Creates the new cluster's data directory, without starting its controller.
-async fn begin(
-    here: &ThisMachine,
-    args: &RestoreArgs,
-    backup: Option<&Store>,
-) -> Result<RestoreJournal, CliError> {
+async fn begin(here: &ThisMachine, backup: Option<&Store>) -> Result<RestoreJournal, CliError> {
     let ThisMachine { layout, machine, .. } = here;
     if here.admin(machine.url())?.ready_at(&machine.url()).await == Ok(true) {
         return Err(refused(
@@ -62,7 +73,7 @@ async fn begin(
              run `systemctl disable --now holdfast-controller@1` on every controller's machine",
         ));
     }
-    let given = args.backup.as_deref().map(|file| state::named(here, file)).transpose()?;
+    let given = here.args.backup.as_deref().map(|file| state::named(here, file)).transpose()?;
     let known = layout.read(MEMBERS)?.or(layout.read(CONTROLLERS)?).unwrap_or_default();
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
@@ -72,20 +83,21 @@ async fn begin(
         risks.push("All backends end, and all key URLs become invalid.".to_owned());
     }
     risks.extend(risk_of(&off));
-    confirm_risk(here, args, &risks.join("\n"))?;
+    let confirm = |risk: &str| here.confirm_risk(risk, "Restore?", "to confirm this");
+    confirm(&risks.join("\n"))?;
     let data_dir = layout.data.join(CONTROLLER_DATA);
-    let quarantine = snapshot::longest_ttl(args.quarantine.as_deref(), &data_dir, &here.out)?;
+    let quarantine = snapshot::longest_ttl(here.args.quarantine.as_deref(), &data_dir, &here.out)?;
     let restore = async {
         here.stop_controller().await?;
         let state = match given {
             Some(state) => state,
-            None => state::newest(here, args, backup).await?,
+            None => state::newest(here, backup).await?,
         };
         // Also check that the members in the backup are stopped, since the saved settings may omit some.
         let members = fence::others(state.summary.members.values().map(String::as_str), machine.address);
         let also_off = fence::check(&(&members - &controllers)).await?;
         for risk in risk_of(&also_off).into_iter().chain(snapshot::risk_of_tokens(&state.summary, true)) {
-            confirm_risk(here, args, &risk)?;
+            confirm(&risk)?;
         }
         off.extend(also_off);
         controllers.extend(members);
@@ -96,17 +108,8 @@ async fn begin(
             time(state.summary.as_of)
         ));
         here.set_controller_aside()?;
-        let flags = snapshot::RestoreArgs {
-            file: state.file.clone(),
-            data_dir,
-            advertise_peer: Some(machine.peer_addr()),
-            above_token: args.above_token,
-            quarantine: Some(quarantine),
-            keep_admin_tokens: true,
-            yes: true,
-            ..snapshot::RestoreArgs::default()
-        };
-        let RestoredCluster { cluster_id, quarantine_ms } = RestoredCluster::make(flags, &here.out).await?;
+        let RestoredCluster { cluster_id, quarantine_ms } =
+            RestoredCluster::make(here, &state.file, Some(quarantine)).await?;
         let journal = RestoreJournal {
             cluster_id,
             quarantine_ms,
@@ -130,17 +133,8 @@ fn risk_of(off: &BTreeSet<IpAddr>) -> Option<String> {
     })
 }
 
-fn confirm_risk(here: &ThisMachine, args: &RestoreArgs, risk: &str) -> Result<(), CliError> {
-    if args.yes {
-        here.out.note(risk);
-        return Ok(());
-    }
-    confirm(risk, "Restore?", "to confirm this", &here.out)
-}
-
 async fn finish(
     here: &ThisMachine,
-    args: &RestoreArgs,
     journal: &RestoreJournal,
     backup: Option<&Store>,
 ) -> Result<(), CliError> {
@@ -157,10 +151,10 @@ async fn finish(
         )));
     }
     RestoreJournal { has_started: true, ..journal.clone() }.write(&here.layout)?;
-    let lost = survivors::wait(here, &client, args, journal).await?;
+    let lost = survivors::wait(here, &client, journal).await?;
     let awaited_members = client.get_cluster().await?.members.len();
-    let pending = stores::prepare(here, args, &client, backup, &lost).await?;
-    pending.get_consent(here, args, &journal.origin)?;
+    let pending = stores::prepare(here, &client, backup, &lost).await?;
+    pending.get_consent(here, &journal.origin)?;
     // The operator may have taken long to confirm, so recheck the members and that no old controller runs.
     let members = client.get_cluster().await?.members;
     if members.len() != awaited_members {

@@ -1,6 +1,6 @@
 //! `holdfast restore --join`: adds a surviving controller, with its replica of the files, to the new cluster.
 
-use super::args::{NewCluster, RestoreArgs};
+use super::args::NewCluster;
 use super::this_machine::ThisMachine;
 use super::{left_behind, unfinished};
 use crate::commands::cluster::{retry_if_changing, wait_for_vote};
@@ -19,11 +19,7 @@ use tokio::time::Instant;
 
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-pub(super) async fn run(
-    here: &ThisMachine,
-    args: &RestoreArgs,
-    NewCluster { id, address }: &NewCluster,
-) -> Result<(), CliError> {
+pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewCluster) -> Result<(), CliError> {
     let client = here.admin(format!("https://{}", SocketAddr::new(*address, API_PORT)))?;
     let cluster = client.get_cluster().await.map_err(|error| match error.kind() {
         Some(ApiErrorKind::Unauthorized) => refused("the restored cluster does not know this machine: it was \
@@ -40,7 +36,7 @@ pub(super) async fn run(
     let is_member = cluster.members.iter().any(|member| member.peer_addr == change.peer_addr);
     if !is_member {
         here.stop_controller().await.map_err(unfinished)?;
-        left_behind::get_consent(here, args, &client).await?;
+        left_behind::get_consent(here, &client).await?;
     }
     let join = async {
         if !is_member {

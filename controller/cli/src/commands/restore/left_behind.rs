@@ -1,59 +1,45 @@
 //! Finds the changes that a machine would lose by `holdfast restore --join`. The machine that was restored
 //! first cannot do this, since it reads no other machine's state.
 
-use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
 use super::state;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{check, save_temporary};
+use crate::common::CliError;
 use crate::common::format::time;
-use crate::common::{CliError, confirm};
 use crate::machine::layout::{BACKUPS, RESTORE_JOURNAL};
 use holdfast_backup::{Summary, differing_settings};
 use holdfast_client::Client;
-use std::io::{BufReader, IsTerminal};
+use std::io::BufReader;
 
 /// Asks for consent if joining the cluster of `client` loses changes. The old controller must be stopped.
-pub(super) async fn get_consent(
-    here: &ThisMachine,
-    args: &RestoreArgs,
-    client: &Client,
-) -> Result<(), CliError> {
+pub(super) async fn get_consent(here: &ThisMachine, client: &Client) -> Result<(), CliError> {
     let Some(loss) = find(here, client).await? else { return Ok(()) };
     here.out.note(&loss);
-    if args.accept_loss {
-        return Ok(());
-    }
     let instead = format!(
         "To restore from this machine instead, run `systemctl disable --now holdfast-controller@1` on the \
          new cluster's machines, delete {} on the first, and run `holdfast restore` here. They then join \
          with --accept-loss.",
         here.layout.path(RESTORE_JOURNAL).display()
     );
-    if args.yes || !std::io::stdin().is_terminal() {
-        return Err(CliError::Failed(format!(
-            "this machine has not joined, and its data is unchanged. {instead}\nTo join all the same, add \
-             --accept-loss"
-        )));
-    }
-    confirm(&instead, "Join, and accept the loss?", "and --accept-loss", &here.out)
+    let refusal = format!(
+        "this machine has not joined, and its data is unchanged. {instead}\nTo join all the same, add \
+         --accept-loss"
+    );
+    here.confirm_loss(&instead, "Join, and accept the loss?", refusal)
 }
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
     // Do not keep the exported state: it has later heartbeats, so the next restore would see it as diverged.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
-    let checked = exported.map_err(|error| error.to_string()).and_then(|file| match file {
-        Some(file) => Ok(Some((check(file.path()).map_err(|error| error.to_string())?, file))),
-        None => Ok(None),
-    });
-    let checked = checked.unwrap_or_else(|why| {
+    let warn = |why: String| {
         here.out.note(&format!(
             "warning: the old controller's state cannot be compared with the restored one: {why}"
         ));
-        None
-    });
-    let Some((own, own_file)) = checked else { return Ok(None) };
+    };
+    let Ok(Some(own_file)) = exported.map_err(|why| warn(why.to_string())) else { return Ok(None) };
+    let Ok(own) = check(own_file.path()).map_err(|why| warn(why.to_string())) else { return Ok(None) };
     let (new_file, new) = save_temporary(client).await?;
     let Some(fork) = new.restored_from.as_ref().filter(|_| own.cluster_id != new.cluster_id) else {
         return Ok(None);

@@ -38,14 +38,14 @@ use this_machine::ThisMachine;
 pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
     if args.rehearse {
-        return rehearsal::run(&layout, &args, options, out).await;
+        return rehearsal::run(&layout, args, options, out).await;
     }
     let _lock = layout.lock_with_retry().await?;
     disk::check_mounted(&layout)?;
-    let here = ThisMachine::open(layout, args.settings.as_deref(), options, *out).await?;
-    match &args.join {
-        Some(cluster) => follow::run(&here, &args, cluster).await,
-        None => first::run(&here, &args).await,
+    let here = ThisMachine::open(layout, args, options, *out).await?;
+    match &here.args.join {
+        Some(cluster) => follow::run(&here, cluster).await,
+        None => first::run(&here).await,
     }
 }
 

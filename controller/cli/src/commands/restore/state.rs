@@ -1,12 +1,11 @@
 //! Finds the controllers' newest state. Within a cluster, the largest log index wins, except as described in
 //! `log_tail`. Among clusters, [`holdfast_api::lineage`] decides, or the operator if they have diverged.
 
-use super::args::RestoreArgs;
 use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
-use crate::common::{CliError, ask_number, confirm, sibling_program};
+use crate::common::{CliError, ask_number, sibling_program};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
 use holdfast_api::lineage::{self, KnownState, StatePosition};
@@ -50,11 +49,7 @@ pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliE
 }
 
 /// Chooses the newest state among the local export and all backups. The controller must be stopped.
-pub(super) async fn newest(
-    here: &ThisMachine,
-    args: &RestoreArgs,
-    remote: Option<&Store>,
-) -> Result<ChosenState, CliError> {
+pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result<ChosenState, CliError> {
     let dir = here.layout.data.join(BACKUPS);
     let failed = |error| CliError::io(format!("using {}", dir.display()), error);
     if let Err(why) = export(here, &dir).await.and_then(|file| file.map_or(Ok(()), |file| keep(file, &dir))) {
@@ -93,7 +88,7 @@ pub(super) async fn newest(
         }
     }
     let known = branches::linked(states.iter().map(|state| &state.summary), &claims);
-    if let Some(number) = choose(here, args, &states, &known, own.as_ref())? {
+    if let Some(number) = choose(here, &states, &known, own.as_ref())? {
         let KnownState { at, restored_from } = &known[number];
         let parent = restored_from
             .as_ref()
@@ -102,14 +97,14 @@ pub(super) async fn newest(
             && own.is_none_or(|own| own.cluster_id != at.cluster_id)
         {
             let store = remote.filter(|_| is_fetched(&parent.file));
-            confirm_branch(here, args, &states[number], parent, store)?;
+            confirm_branch(here, &states[number], parent, store)?;
         }
         if let Some(chosen) = log_end(&states[number].file) {
             ends.iter().filter_map(|end| end.omitted_entries_note(&chosen)).for_each(|it| here.out.note(&it));
         }
         return Ok(ChosenState { _fetched: fetched, ..states.swap_remove(number) });
     }
-    let local = (!args.rehearse).then(|| dir.display().to_string());
+    let local = (!here.args.rehearse).then(|| dir.display().to_string());
     let places = local.into_iter().chain(remote.map(|store| store.url().to_string()));
     Err(CliError::Failed(format!(
         "there is no usable backup of the controllers{}; name one with --backup FILE or --from URL",
@@ -127,7 +122,6 @@ fn last_position(files: &[PathBuf]) -> Option<StatePosition> {
 /// Returns the index of the state to restore, or `None` if `states`, which has one per cluster, is empty.
 fn choose(
     here: &ThisMachine,
-    args: &RestoreArgs,
     states: &[ChosenState],
     known: &[KnownState],
     own: Option<&StatePosition>,
@@ -147,7 +141,7 @@ fn choose(
         ));
     }
     let row = match own_row {
-        _ if !args.yes => ask_number("Which one do you restore?", tips.len(), &here.out)?,
+        _ if !here.args.yes => ask_number("Which one do you restore?", tips.len(), &here.out)?,
         Some(row) => row,
         None => {
             return Err(CliError::Failed(
@@ -165,7 +159,6 @@ fn choose(
 /// just like a real one. `store` holds the state of the original cluster, and is `None` if that is local.
 fn confirm_branch(
     here: &ThisMachine,
-    args: &RestoreArgs,
     chosen: &ChosenState,
     parent: &ChosenState,
     store: Option<&Store>,
@@ -188,11 +181,7 @@ fn confirm_branch(
         parent.summary.cluster_id,
         time(parent.summary.as_of)
     );
-    if args.yes || args.rehearse {
-        here.out.note(&text);
-        return Ok(());
-    }
-    confirm(&text, "Restore the newest state?", "to restore the newest state", &here.out)
+    here.confirm_risk(&text, "Restore the newest state?", "to restore the newest state")
 }
 
 /// Resolves symlinks, because a rehearsal's temporary directory has links to this machine's backups.

@@ -1,6 +1,5 @@
 //! Gathers the keys' files, shows the possible losses, and takes over the stores.
 
-use super::args::RestoreArgs;
 use super::survivors::GivenUp;
 use super::this_machine::ThisMachine;
 use crate::commands::cluster::retry_until_done;
@@ -8,7 +7,8 @@ use crate::commands::files::take_over::branch::BranchChoice;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
 use crate::common::stores::open_external;
-use crate::common::{Cell, CliError, confirm, progress, table};
+use crate::common::{Cell, CliError, progress, table};
+use crate::machine;
 use crate::machine::layout::{CA, DRONE_ENV};
 use crate::machine::settings_files::variables;
 use holdfast_api::files::{FilesInfo, FilesState};
@@ -17,14 +17,13 @@ use holdfast_api::files_copies::TakeOverPlan;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::http::LostRequest;
 use holdfast_api::time::WallTime;
-use holdfast_api::{AccessToken, ControllerUrl};
-use holdfast_client::{Client, ClientTls};
+use holdfast_client::Client;
 use holdfast_files::{Backup, ClusterAccess, Members, Store};
 use std::collections::BTreeSet;
-use std::io::IsTerminal;
 
 /// Opens the backup of the files. Fails if it is unreadable, since it may have the newest saves.
-pub(super) async fn open_backup(here: &ThisMachine, from: Option<&str>) -> Result<Option<Store>, CliError> {
+pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, CliError> {
+    let from = here.args.from.as_deref();
     let store = match (from, here.backup_variables.get("FILES_BACKUP").filter(|url| !url.is_empty())) {
         (Some("none"), _) | (None, None) => return Ok(None),
         (Some(url), _) => open_external(url)?,
@@ -63,11 +62,8 @@ fn open(here: &ThisMachine, url: &str) -> Result<Option<Store>, CliError> {
         let settings = here.layout.read(DRONE_ENV)?;
         return Ok(settings.map(|text| Store::open_with(url, variables(&text))).transpose()?);
     }
-    let tls =
-        ClientTls::new(Some(&here.layout.path(CA)), None).map_err(|it| CliError::Failed(it.to_string()))?;
-    let token = AccessToken::parse("token", &here.admin_token)?;
-    let controller = ControllerUrl::parse("controller", &here.machine.url())?.or_token(Some(&token));
-    Ok(Some(Store::of_cluster(ClusterAccess { tls, members: Members::new(&[controller]), near: None })?))
+    let (urls, tls) = machine::access(&[here.machine.url()], &here.layout.path(CA), &here.admin_token)?;
+    Ok(Some(Store::of_cluster(ClusterAccess { tls, members: Members::new(&urls), near: None })?))
 }
 
 /// The stores that the new cluster does not own yet.
@@ -79,7 +75,6 @@ pub(super) struct PendingStores {
 
 pub(super) async fn prepare(
     here: &ThisMachine,
-    args: &RestoreArgs,
     client: &Client,
     from: Option<&Store>,
     lost: &GivenUp,
@@ -101,7 +96,7 @@ pub(super) async fn prepare(
     let mut plan = TakeOverPlan::default();
     if urls.contains(CLUSTER_STORE) {
         if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
-            let choice = BranchChoice::of_flag(args.yes);
+            let choice = BranchChoice::of_flag(here.args.yes);
             filled = backup::fill(client, &records, from, &built_in, choice, &here.out).await?;
         }
         plan = retry_until_done(|| client.prepare_files_take_over()).await?;
@@ -131,26 +126,14 @@ fn stranded_text(records: &[FilesInfo]) -> Option<String> {
 }
 
 impl PendingStores {
-    pub(super) fn get_consent(
-        &self,
-        here: &ThisMachine,
-        args: &RestoreArgs,
-        origin: &str,
-    ) -> Result<(), CliError> {
+    pub(super) fn get_consent(&self, here: &ThisMachine, origin: &str) -> Result<(), CliError> {
         if self.losses.is_empty() {
             return Ok(());
         }
         here.out.note(&format!("\nCompared with the state of {origin}:\n{}\n", self.losses.join("\n")));
-        if args.accept_loss {
-            return Ok(());
-        }
         let risk = "No key with files starts until you accept this, or bring more machines back.";
-        if args.yes || !std::io::stdin().is_terminal() {
-            return Err(CliError::Failed(format!(
-                "keys may lose writes. {risk} To accept it, add --accept-loss"
-            )));
-        }
-        confirm(risk, "Accept the loss?", "and --accept-loss", &here.out)
+        let refusal = format!("keys may lose writes. {risk} To accept it, add --accept-loss");
+        here.confirm_loss(risk, "Accept the loss?", refusal)
     }
 
     /// Takes over the stores; call [`Self::get_consent`] first. Returns the URLs of all owned stores.

@@ -1,7 +1,6 @@
 //! Waits until every machine has rejoined the restored cluster or is given up. Taking over the file store any
 //! earlier would miss the saves on the absent machines.
 
-use super::args::RestoreArgs;
 use super::journal::RestoreJournal;
 use super::this_machine::ThisMachine;
 use crate::common::CliError;
@@ -64,7 +63,6 @@ fn is_connected(drone: &DroneInfo) -> bool {
 pub(super) async fn wait(
     here: &ThisMachine,
     client: &Client,
-    args: &RestoreArgs,
     journal: &RestoreJournal,
 ) -> Result<GivenUp, CliError> {
     let began = Instant::now();
@@ -82,7 +80,7 @@ pub(super) async fn wait(
                 is_connected: has(MachineRole::Drone)
                     .then(|| drones.iter().any(|it| it.name == drone && is_connected(it))),
                 is_off: machine.address.parse().is_ok_and(|address| journal.off.contains(&address)),
-                is_named: args.lost.contains(&machine.name),
+                is_named: here.args.lost.contains(&machine.name),
             };
             (&machine.name, facts.verdict())
         }));
@@ -98,7 +96,7 @@ pub(super) async fn wait(
             if drones.iter().all(has_machine) || began.elapsed() >= RECONNECT_TIMEOUT {
                 return Ok(GivenUp { machines: those(MachineVerdict::Lost), drones });
             }
-        } else if began.elapsed() >= Duration::from_millis(args.wait_timeout_ms) {
+        } else if began.elapsed() >= Duration::from_millis(here.args.wait_timeout_ms) {
             return Err(CliError::Failed(format!("still {awaited}")));
         } else if awaited != printed {
             here.out.note(&awaited);

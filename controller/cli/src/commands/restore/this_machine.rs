@@ -1,8 +1,9 @@
 //! Local restore steps that are shared by the first machine and the joining ones.
 
+use super::args::RestoreArgs;
 use super::fence::{ControllerProbe, probe};
 use crate::common::format::shell_word;
-use crate::common::{CliError, Out, every};
+use crate::common::{CliError, Out, confirm, every};
 use crate::machine::checks::refused;
 use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
@@ -13,6 +14,7 @@ use backon::Retryable;
 use holdfast_api::machine::MachineRole;
 use holdfast_client::{Client, RequestOptions};
 use std::collections::BTreeMap;
+use std::io::IsTerminal;
 use std::path::Path;
 use std::time::Duration;
 
@@ -22,6 +24,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(super) struct ThisMachine {
     pub(super) layout: Layout,
     pub(super) machine: Machine,
+    pub(super) args: RestoreArgs,
     pub(super) backup_variables: BTreeMap<String, String>,
     pub(super) admin_token: String,
     pub(super) out: Out,
@@ -29,14 +32,14 @@ pub(super) struct ThisMachine {
 }
 
 impl ThisMachine {
-    /// Unpacks the saved `settings` unless the machine has some, and renews its certificates if they are due.
+    /// Unpacks `--settings` unless the machine has settings, and renews its certificates if they are due.
     pub(super) async fn open(
         layout: Layout,
-        settings: Option<&Path>,
+        args: RestoreArgs,
         options: RequestOptions,
         out: Out,
     ) -> Result<Self, CliError> {
-        let machine = match (Machine::read(&layout)?, settings) {
+        let machine = match (Machine::read(&layout)?, args.settings.as_deref()) {
             (Some(machine), None) => machine,
             (present, Some(file)) => take_place_of(&layout, file, present).await?,
             (None, None) => {
@@ -47,7 +50,7 @@ impl ThisMachine {
                 ));
             }
         };
-        let here = Self::unchanged(layout, machine, options, out)?;
+        let here = Self::unchanged(layout, machine, args, options, out)?;
         renew::certificates(&here.layout, &here.machine, &here.options).await?;
         Ok(here)
     }
@@ -56,6 +59,7 @@ impl ThisMachine {
     pub(super) fn unchanged(
         layout: Layout,
         machine: Machine,
+        args: RestoreArgs,
         options: RequestOptions,
         out: Out,
     ) -> Result<Self, CliError> {
@@ -69,13 +73,34 @@ impl ThisMachine {
         let admin_token = backup_variables.get("HOLDFAST_TOKEN").cloned().ok_or_else(|| {
             refused(format!("{} needs an admin token as HOLDFAST_TOKEN", layout.path(BACKUP_ENV).display()))
         })?;
-        Ok(Self { layout, machine, backup_variables, admin_token, out, options })
+        Ok(Self { layout, machine, args, backup_variables, admin_token, out, options })
     }
 
     /// Returns an admin client for `url` that retries connections, since the controller may be starting.
     pub(super) fn admin(&self, url: String) -> Result<Client, CliError> {
         let options = RequestOptions { all_unreachable_ms: self.options.deadline_ms, ..self.options.clone() };
         machine::client(&[url], &self.layout.path(CA), &self.admin_token, &options)
+    }
+
+    /// Asks the operator to confirm `risk`. With `--yes` or in a rehearsal, only prints it.
+    pub(super) fn confirm_risk(&self, risk: &str, question: &str, when: &str) -> Result<(), CliError> {
+        if self.args.yes || self.args.rehearse {
+            self.out.note(risk);
+            return Ok(());
+        }
+        confirm(risk, question, when, &self.out)
+    }
+
+    /// Asks the operator to accept a loss, unless `--accept-loss` is given. With `--yes` or without a
+    /// terminal, fails with `refusal` instead of asking.
+    pub(super) fn confirm_loss(&self, risk: &str, question: &str, refusal: String) -> Result<(), CliError> {
+        if self.args.accept_loss {
+            return Ok(());
+        }
+        if self.args.yes || !std::io::stdin().is_terminal() {
+            return Err(CliError::Failed(refusal));
+        }
+        confirm(risk, question, "and --accept-loss", &self.out)
     }
 
     /// Stops and disables the controller, so that it also stays off after a reboot.

@@ -369,7 +369,7 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
-    let printed = make_data_dir(args, out.json.then_some("--json").as_slice(), out).await?;
+    let printed = make_data_dir(args, out).await?;
     out.bytes(&printed)?;
     if String::from_utf8_lossy(&printed).contains("holdfast files take-over") {
         return Ok(());
@@ -381,8 +381,8 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     out.text(TAKE_OVER_STEP)
 }
 
-/// Runs `holdfast-controller restore` with the additional `flags`, and returns its standard output.
-pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) -> Result<Vec<u8>, CliError> {
+/// Runs `holdfast-controller restore`, and returns its standard output, which is JSON if `out` is.
+pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
@@ -417,18 +417,12 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) 
     if let Some(file) = &args.bootstrap_token_file {
         command.arg("--bootstrap-token-file").arg(file);
     }
-    if args.keep_admin_tokens {
-        command.arg("--keep-admin-tokens");
-    }
-    command.args(flags);
+    command.args(args.keep_admin_tokens.then_some("--keep-admin-tokens"));
+    command.args(out.json.then_some("--json"));
     end_with_parent(&mut command);
     command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
-    let bar = progress::spinner("restoring");
-    let output = command
-        .output()
-        .await
-        .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
-    drop(bar);
+    let output = progress::until("restoring", async { command.output().await }).await;
+    let output = output.map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }

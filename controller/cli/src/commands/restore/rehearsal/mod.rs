@@ -14,11 +14,10 @@ use super::args::RestoreArgs;
 use super::first::RestoredCluster;
 use super::this_machine::ThisMachine;
 use super::{state, stores};
-use crate::commands::snapshot;
 use crate::common::{CliError, Out};
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::archive;
-use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, Layout};
+use crate::machine::layout::{BACKUPS, Layout};
 use crate::machine::record::Machine;
 use holdfast_api::time::WallTime;
 use holdfast_client::RequestOptions;
@@ -28,7 +27,7 @@ use verdict::RehearsalVerdict;
 
 pub(super) async fn run(
     installed: &Layout,
-    args: &RestoreArgs,
+    args: RestoreArgs,
     options: RequestOptions,
     out: &Out,
 ) -> Result<(), CliError> {
@@ -41,23 +40,15 @@ pub(super) async fn run(
                 .to_owned(),
         )
     })?;
-    let here = ThisMachine::unchanged(layout, machine, options, *out)?;
-    let backup = stores::open_backup(&here, args.from.as_deref()).await?;
-    let state = match &args.backup {
+    let here = ThisMachine::unchanged(layout, machine, args, options, *out)?;
+    let backup = stores::open_backup(&here).await?;
+    let state = match &here.args.backup {
         Some(file) => state::named(&here, file)?,
-        None => state::newest(&here, args, backup.as_ref()).await?,
+        None => state::newest(&here, backup.as_ref()).await?,
     };
-    let flags = snapshot::RestoreArgs {
-        file: state.file.clone(),
-        data_dir: here.layout.data.join(CONTROLLER_DATA),
-        advertise_peer: Some(here.machine.peer_addr()),
-        above_token: args.above_token,
-        quarantine: args.quarantine.clone().or(noted_max_ttl_ms(&here.layout).map(|ms| format!("{ms}ms"))),
-        keep_admin_tokens: true,
-        yes: true,
-        ..snapshot::RestoreArgs::default()
-    };
-    let RestoredCluster { quarantine_ms, .. } = RestoredCluster::make(flags, out).await?;
+    let quarantine =
+        here.args.quarantine.clone().or(noted_max_ttl_ms(&here.layout).map(|ms| format!("{ms}ms")));
+    let RestoredCluster { quarantine_ms, .. } = RestoredCluster::make(&here, &state.file, quarantine).await?;
 
     let mut verdict = RehearsalVerdict {
         machine: here.machine.name.clone(),
