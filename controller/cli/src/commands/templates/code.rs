@@ -1,5 +1,7 @@
-//! The `--code` flag of `templates put` and `deploy`: uploads a directory and records it in the template.
+//! Reads a new version for `templates put` and `deploy`, and uploads the directory of its `--code`.
 
+use super::file::TemplateFile;
+use super::risks;
 use crate::commands::files::store::{Access, with_bar};
 use crate::common::format::{clean, count, first_few};
 use crate::common::{CliError, Out, progress};
@@ -22,7 +24,11 @@ const SEARCHED_FILE_BYTES_MAX: u64 = 8 << 10;
 const SEARCHED_TOKEN_BYTES_MIN: usize = 16;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CodeArgs {
+pub(crate) struct VersionArgs {
+    /// Name of the template
+    pub(super) name: String,
+    /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
+    file: PathBuf,
     /// Upload this directory, which backends see read-only at /run/holdfast-code; by default the current
     /// code is kept, unless the file has a field `code`. Leaves out .git, .env, .env.* except samples, and what
     /// .holdfastignore lists. Up to 16 GiB and 200,000 files
@@ -33,16 +39,34 @@ pub(crate) struct CodeArgs {
     upload_all: bool,
 }
 
-impl CodeArgs {
+impl VersionArgs {
+    /// Reads the file, asks about its risks unless `yes`, and uploads any code. Returns the file, and the
+    /// fields to send to the controller.
+    pub(super) async fn prepare(
+        &self,
+        client: &Client,
+        access: Access<'_>,
+        yes: bool,
+        out: &Out,
+    ) -> Result<(TemplateFile, Map<String, Value>), CliError> {
+        let file = TemplateFile::read(&self.file)?;
+        let mut config = file.fields();
+        if !yes {
+            risks::confirm_version(client, &self.name, &config, out).await?;
+        }
+        self.upload_into(&mut config, client, access, out).await.map_err(|error| file.explain(error))?;
+        Ok((file, config))
+    }
+
     /// With `--code`, uploads the directory and sets the field `code` of `config`.
-    pub(super) async fn upload_into(
+    async fn upload_into(
         &self,
         config: &mut Map<String, Value>,
         client: &Client,
         access: Access<'_>,
-        name: &str,
         out: &Out,
     ) -> Result<(), CliError> {
+        let name = self.name.as_str();
         let Some(dir) = &self.code else {
             warn_of_other_code(config, client, name, out).await;
             return Ok(());

@@ -13,9 +13,8 @@ use crate::common::format::{count, or_dash};
 use crate::common::listing::{self, Limit};
 use crate::common::{Cell, CliError, Out};
 use clap::Subcommand;
-use code::CodeArgs;
+use code::VersionArgs;
 use deploy::{DeployArgs, RollbackArgs};
-use file::TemplateFile;
 use holdfast_api::names::check_name;
 use holdfast_api::templates::{TemplateConfig, TemplateInfo};
 use holdfast_client::Client;
@@ -23,7 +22,6 @@ use holdfast_settings::checked;
 use retry::RetryArgs;
 use roll::RollArgs;
 use serde_json::json;
-use std::path::PathBuf;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TemplatesCommand {
@@ -42,12 +40,8 @@ pub(crate) enum TemplatesCommand {
   holdfast templates new > app.toml
   holdfast templates put app app.toml")]
     Put {
-        /// Name of the template
-        name: String,
-        /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
-        file: PathBuf,
         #[command(flatten)]
-        code: CodeArgs,
+        version: VersionArgs,
         /// Do not ask before storing `namespaces` that take a host name offline
         #[arg(long)]
         yes: bool,
@@ -114,17 +108,11 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     match command {
         TemplatesCommand::New { command } => new::run(&command, out),
-        TemplatesCommand::Put { name, file, code, yes } => {
+        TemplatesCommand::Put { version, yes } => {
             let client = &client()?;
-            let file = TemplateFile::read(&file)?;
-            let mut config = file.fields();
-            if !yes {
-                risks::confirm_version(client, &name, &config, out).await?;
-            }
-            code.upload_into(&mut config, client, access, &name, out)
-                .await
-                .map_err(|error| file.explain(error))?;
-            let stored = client.store_template(&name, &config).await.map_err(|error| file.explain(error))?;
+            let name = &version.name;
+            let (file, config) = version.prepare(client, access, yes, out).await?;
+            let stored = client.store_template(name, &config).await.map_err(|error| file.explain(error))?;
             file.warn(&stored.warnings, out);
             let mut text = format!("{name} is stored as version {}", stored.template.version);
             if let Some(kept @ 1..) = stored.template.kept_keys {

@@ -163,14 +163,8 @@ impl KeptKeys {
         let mut on_record = keys_of(backends, |_| true, &suspect, now);
         let key = |kept: KeptKeyInfo| {
             let key = on_record.remove(&key_id(&kept.key)).unwrap_or_default();
-            TemplateKey {
-                running: key.running.filter(|backend| backend.termination_kind.is_none()),
-                key: kept.key,
-                is_kept: true,
-                token: key.token,
-                was_failing: key.was_failing,
-                pin: None,
-            }
+            let running = key.running.filter(|backend| backend.termination_kind.is_none());
+            TemplateKey { running, key: kept.key, is_kept: true, pin: None, ..key }
         };
         Ok(Self { version: template.version, now, keys: listed.into_iter().map(key).collect(), skipped })
     }

@@ -18,7 +18,7 @@ const RESTORE_WAIT: Duration = Duration::from_secs(130);
 
 pub(super) struct TrialFiles {
     key: KeyConfig,
-    version: u64,
+    pub(super) version: u64,
     /// Every head save seen so far, cached because a crash loop can push saves out of the history.
     saves: BTreeMap<SaveId, Save>,
     /// The most recently returned advice, kept to avoid repeating it.
@@ -28,10 +28,6 @@ pub(super) struct TrialFiles {
 impl TrialFiles {
     pub(super) fn new(key: KeyConfig, version: u64) -> Self {
         Self { key, version, saves: BTreeMap::new(), advised: None }
-    }
-
-    pub(super) fn version(&self) -> u64 {
-        self.version
     }
 
     /// Records the key's last save. Returns `None` if it has no files, and ignores errors likewise.

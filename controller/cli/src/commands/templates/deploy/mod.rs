@@ -6,8 +6,7 @@
 mod files;
 mod trial;
 
-use super::code::{CODE_FIELD, CodeArgs};
-use super::file::TemplateFile;
+use super::code::{CODE_FIELD, VersionArgs};
 use super::{prefetch, risks};
 use crate::commands::files::store::Access;
 use crate::common::format::named;
@@ -24,18 +23,14 @@ use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
 use serde_json::{Map, Value, json};
-use std::path::PathBuf;
+use trial::TrialOutcome;
 
 const LEFT_RUNNING: &str = "running backends keep their version until they end";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeployArgs {
-    /// Name of the template
-    name: String,
-    /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
-    file: PathBuf,
     #[command(flatten)]
-    code: CodeArgs,
+    version: VersionArgs,
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]
     force: bool,
@@ -79,13 +74,9 @@ pub(crate) async fn run(
     args: DeployArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let DeployArgs { name, file, code, force, when_idle, try_key, namespace, yes, timeout } = args;
-    let file = TemplateFile::read(&file)?;
-    let mut written = file.fields();
-    if !yes {
-        risks::confirm_version(client, &name, &written, out).await?;
-    }
-    code.upload_into(&mut written, client, access, &name, out).await.map_err(|error| file.explain(error))?;
+    let DeployArgs { version, force, when_idle, try_key, namespace, yes, timeout } = args;
+    let (file, written) = version.prepare(client, access, yes, out).await?;
+    let name = version.name;
     let checked = client.check_template(&name, &written).await.map_err(|error| file.explain(error))?;
     file.warn(&checked.warnings, out);
     let config = checked.spawn_config;
@@ -135,23 +126,22 @@ pub(crate) async fn run(
     }
     let config = with_written_probe(with_explicit_code(config, &history), &written);
     let mut files = None;
-    let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
-        .await
-    {
+    let tried = trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files).await;
+    let deployed = match tried {
         Err(CliError::Failed(text)) => Err(CliError::Failed(text + &restarter.pinned_report().await)),
         Err(error) => Err(error),
-        Ok(trial::TrialOutcome::Released) if when_idle => {
+        Ok(TrialOutcome::Released) if when_idle => {
             report(client.template(&name).await?.version, "released", &format!("released; {LEFT_RUNNING}"))
         }
-        Ok(trial::TrialOutcome::Later(version)) if when_idle => {
+        Ok(TrialOutcome::Later(version)) if when_idle => {
             let text =
                 format!("on trial: the next start tries it, and releases it if it works; {LEFT_RUNNING}");
             report(version, "on_trial", &text)
         }
-        Ok(trial::TrialOutcome::Released) => {
+        Ok(TrialOutcome::Released) => {
             spread(&restarter, Change::Released { previous: history.current }).await
         }
-        Ok(trial::TrialOutcome::Later(version)) => {
+        Ok(TrialOutcome::Later(version)) => {
             let text =
                 "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
             report(version, "on_trial", text)
@@ -160,7 +150,7 @@ pub(crate) async fn run(
     let Err(error) = deployed else { return Ok(()) };
     // Give no advice on the trial key's files if the tried version became current.
     let current = client.template(&name).await.map(|it| it.version).ok();
-    files.take_if(|files| Some(files.version()) == current);
+    files.take_if(|files| Some(files.version) == current);
     Err(with_advice(&restarter, error, files).await)
 }
 
