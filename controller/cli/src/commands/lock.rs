@@ -4,7 +4,7 @@ use crate::commands::run;
 use crate::commands::run::signals::{catch_forwarded, reraise_signal};
 use crate::commands::run::wait::KeyWaitArgs;
 use crate::common::format::{clean, duration, key};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, KeyArgs, Out};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_client::{Client, ClientError};
@@ -49,12 +49,8 @@ Example:
 
 #[derive(Debug, Args)]
 pub(crate) struct AcquireArgs {
-    /// Name of the key
-    #[arg(value_name = "KEY")]
-    name: String,
-    /// Namespace of the key
-    #[arg(long, default_value = "", hide_default_value = true)]
-    namespace: String,
+    #[command(flatten)]
+    key: KeyArgs,
     /// Tag of the key, shown in listings
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
@@ -70,12 +66,8 @@ pub(crate) struct AcquireArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct HeldArgs {
-    /// Name of the key
-    #[arg(value_name = "KEY")]
-    name: String,
-    /// Namespace of the key
-    #[arg(long, default_value = "", hide_default_value = true)]
-    namespace: String,
+    #[command(flatten)]
+    key: KeyArgs,
     /// The fencing token that `acquire` printed
     #[arg(long)]
     token: u64,
@@ -139,17 +131,17 @@ async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError
 
 pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<ExitCode, CliError> {
     match command {
-        LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait }) => {
+        LockCommand::Acquire(AcquireArgs { key: KeyArgs { name, namespace }, tag, holder, ttl_ms, wait }) => {
             let holder = holder.unwrap_or_else(|| run::holder(getppid()));
             let request = AcquireLock { name, namespace, tag, holder, ttl_ms, wait_ms: Some(wait.ms()) };
             return acquire(client, request, &wait, out).await;
         }
-        LockCommand::Renew(HeldArgs { name, namespace, token }) => {
+        LockCommand::Renew(HeldArgs { key: KeyArgs { name, namespace }, token }) => {
             let named = key(&namespace, &name);
             let lease = client.renew_lock(&HeldLock { name, namespace, token }).await?;
             out.result(&lease, &format!("{named} is held for another {}", duration(lease.soft_in_ms)))
         }
-        LockCommand::Release { held: HeldArgs { name, namespace, token }, force } => {
+        LockCommand::Release { held: HeldArgs { key: KeyArgs { name, namespace }, token }, force } => {
             let text = key(&namespace, &name);
             let held = HeldLock { name, namespace, token };
             if !force {

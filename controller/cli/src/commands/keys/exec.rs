@@ -201,22 +201,13 @@ async fn pass_output(execution: &Execution) -> Result<ExecExit, CliError> {
 }
 
 pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<ExitCode, CliError> {
-    let ExecArgs {
-        key: KeyArgs { name, namespace },
-        template,
-        tag,
-        interactive,
-        tty,
-        cwd,
-        env,
-        time_limit_ms,
-        command,
-    } = args;
-    let mut request = ExecRequest::new(&name, command).with_namespace(&namespace).with_stdin(interactive);
+    let ExecArgs { key: KeyArgs { name, namespace }, interactive, tty, .. } = args;
+    let mut request =
+        ExecRequest::new(&name, args.command).with_namespace(&namespace).with_stdin(interactive);
     request.terminal = tty.then(terminal::size);
-    request.cwd = cwd;
-    request.env = env.into_iter().collect();
-    request.timeout_ms = time_limit_ms;
+    request.cwd = args.cwd;
+    request.env = args.env.into_iter().collect();
+    request.timeout_ms = args.time_limit_ms;
     let resizes = Signals::catch([SignalKind::window_change()])?;
     let mut ends = Signals::catch([
         SignalKind::interrupt(),
@@ -224,8 +215,8 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
         SignalKind::terminate(),
         SignalKind::hangup(),
     ])?;
-    let config = KeyConfig { name, namespace, tag };
-    let execution = match start(client, config, template.as_deref(), &request, &mut ends).await? {
+    let config = KeyConfig { name, namespace, tag: args.tag };
+    let execution = match start(client, config, args.template.as_deref(), &request, &mut ends).await? {
         ControlFlow::Continue(execution) => execution,
         ControlFlow::Break(signal) => return Ok(ExitCode::from(128 + signal as u8)),
     };

@@ -10,13 +10,12 @@ use crate::machine::agent;
 use crate::machine::args::DirArgs;
 use crate::machine::layout::Layout;
 use change::ChangeCommand;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::machine::{MachineRole, check_machine_name, drone_name, roles_text};
 use holdfast_api::machines::MachineInfo;
-use holdfast_client::ClientError;
-use holdfast_client::{Client, RequestOptions};
+use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::checked;
 use serde_json::json;
 
@@ -30,21 +29,7 @@ pub(crate) enum MachinesCommand {
     /// List the machines that have joined
     List,
     /// Remove a dead machine, and revoke its tokens; a working one runs `holdfast leave`
-    Remove {
-        /// Name of the machine
-        #[arg(value_parser = checked("name", check_machine_name))]
-        name: String,
-        /// Do not wait until the other controllers have all saves of the built-in store; saves that only this
-        /// machine's controller has are lost
-        #[arg(long)]
-        accept_loss: bool,
-        /// Also revoke the key URLs that were requested with the machine's command line
-        #[arg(long)]
-        stolen: bool,
-        /// Do not ask for confirmation
-        #[arg(long)]
-        yes: bool,
-    },
+    Remove(RemoveArgs),
     /// Revoke the key URLs of a machine that was removed earlier, and turns out to be stolen
     RevokeUrls {
         /// The removed machine's name; a current machine of that name is not affected
@@ -68,6 +53,23 @@ pub(crate) enum MachinesCommand {
     },
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct RemoveArgs {
+    /// Name of the machine
+    #[arg(value_parser = checked("name", check_machine_name))]
+    name: String,
+    /// Do not wait until the other controllers have all saves of the built-in store; saves that only this
+    /// machine's controller has are lost
+    #[arg(long)]
+    accept_loss: bool,
+    /// Also revoke the key URLs that were requested with the machine's command line
+    #[arg(long)]
+    stolen: bool,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+}
+
 pub(crate) async fn run(
     client: impl Fn() -> Result<Client, CliError>,
     command: MachinesCommand,
@@ -81,9 +83,7 @@ pub(crate) async fn run(
             let has_drones = machines.iter().any(|machine| machine.roles.contains(&MachineRole::Drone));
             listing::print(&machines, out, none, |machine| machine_row(machine, has_drones))
         }
-        MachinesCommand::Remove { name, accept_loss, stolen, yes } => {
-            remove(&client()?, &name, Removal { accept_loss, stolen, yes }, out).await
-        }
+        MachinesCommand::Remove(args) => remove(&client()?, &args, out).await,
         MachinesCommand::SaveSettings(args) => machine::archive::save(&args, out).await,
         MachinesCommand::RevokeUrls { name } => {
             let updated = client()?.revoke_key_urls_of_machine(&name).await?;
@@ -125,12 +125,6 @@ fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
     ]
 }
 
-struct Removal {
-    accept_loss: bool,
-    stolen: bool,
-    yes: bool,
-}
-
 /// Fails quickly, with advice, if the controllers have no majority.
 async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     let options = client.options().clone();
@@ -149,12 +143,9 @@ async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     }
 }
 
-async fn remove(
-    client: &Client,
-    name: &str,
-    Removal { accept_loss, stolen, yes }: Removal,
-    out: &Out,
-) -> Result<(), CliError> {
+async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), CliError> {
+    let RemoveArgs { accept_loss, stolen, yes, .. } = *args;
+    let name = args.name.as_str();
     let cluster = require_majority(client).await?;
     let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
         return Err(CliError::Failed(format!(

@@ -40,7 +40,7 @@ pub(super) enum RunAction {
     KillGuard,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Decisions {
     /// The last update sent to the guard.
     told: Update,
@@ -83,22 +83,8 @@ impl Decisions {
     /// Creates the state for `lease`. The guard must be armed with [`Self::first`].
     pub(super) fn new(lease: LeaseState) -> Self {
         let (LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines)) = lease;
-        let mut decisions = Self {
-            told: update(deadlines),
-            guarded_until: update(deadlines).hard_boot_ms,
-            unguarded_since: None,
-            main: None,
-            received: Vec::new(),
-            died_of: None,
-            early_signal: None,
-            overdue_since: None,
-            guard_killed: false,
-            lost: None,
-            code: None,
-            not_started: None,
-            uncontained: None,
-            gone: false,
-        };
+        let told = update(deadlines);
+        let mut decisions = Self { told, guarded_until: told.hard_boot_ms, ..Self::default() };
         if let LeaseState::Lost(why, _) = lease {
             decisions.lose(why);
         }
