@@ -108,26 +108,22 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
     let machine = Machine::new(&request, None);
     let mut problems = checks::local_problems(&layout, &args.machine, &machine, is_resumed).await;
     let shared = shared_settings(&layout, &args, &machine, &mut problems).await;
-    let earlier = layout
-        .path(AUTHORITY)
-        .join(SETTINGS_FILE)
-        .exists()
-        .then(|| AuthorityDir::read(&layout.path(AUTHORITY)));
-    let authority = match earlier.transpose().map_err(CliError::Failed)? {
-        Some(earlier) => {
-            let domain = &earlier.settings.domain;
-            problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
-            // The interrupted run's controller may be running, so the kind of store must not change.
-            if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
-                let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
-                problems.push(repeat(&format!("--files-store {store}")));
-            }
-            // The interrupted run's drone may be running too, so the isolation flags must not change.
-            let flags = isolation_flags(&earlier.settings);
-            problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
-            AuthorityDir { settings: shared, ..earlier }
+    let authority_dir = layout.path(AUTHORITY);
+    let authority = if authority_dir.join(SETTINGS_FILE).exists() {
+        let earlier = AuthorityDir::read(&authority_dir).map_err(CliError::Failed)?;
+        let domain = &earlier.settings.domain;
+        problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
+        // The interrupted run's controller may be running, so the kind of store must not change.
+        if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
+            let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
+            problems.push(repeat(&format!("--files-store {store}")));
         }
-        None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
+        // The interrupted run's drone may be running too, so the isolation flags must not change.
+        let flags = isolation_flags(&earlier.settings);
+        problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
+        AuthorityDir { settings: shared, ..earlier }
+    } else {
+        AuthorityDir::create(shared).map_err(CliError::Failed)?
     };
     verdict(&problems)?;
     if acme.is_some() && !is_resumed {

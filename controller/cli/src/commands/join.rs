@@ -22,9 +22,9 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::http::SetMember;
 use holdfast_api::machine::{MachineRole, ProgramToken};
-use holdfast_api::machines::SharedSettings;
 use holdfast_api::machines::{
     API_PORT, ControllerAddresses, JoinCheck, JoinRequest, JoinTerms, JoinTokenInfo, Joined, PEER_PORT,
+    SharedSettings,
 };
 use holdfast_api::written::read_text;
 use holdfast_client::{Client, ClientError, RequestOptions};
@@ -84,13 +84,10 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     let given = &args.machine;
     let is_resumed = earlier.is_some();
     let (earlier, unfinished) = earlier.unzip();
+    let name = given.name.clone().or(earlier.as_ref().map(|it| it.name.clone()));
     let request = JoinRequest {
         seed: unfinished.map_or_else(random_hex, |unfinished| unfinished.seed),
-        name: given
-            .name
-            .clone()
-            .or(earlier.as_ref().map(|it| it.name.clone()))
-            .map_or_else(checks::default_name, Ok)?,
+        name: name.map_or_else(checks::default_name, Ok)?,
         address: given.address.or(earlier.as_ref().map(|it| it.address)).unwrap_or(source),
         roles: match earlier {
             _ if !given.roles.is_empty() => given.roles.iter().copied().collect(),
@@ -334,12 +331,8 @@ async fn set_up(
     renew::certificates(layout, machine, options).await?;
     if machine.has(MachineRole::Controller) && has_systemd(layout) {
         services::enable(Service::Controller).await?;
-        let admin = machine::client(
-            members,
-            &layout.path(CA),
-            &program_token(plan.seed, ProgramToken::Admin),
-            options,
-        )?;
+        let token = program_token(plan.seed, ProgramToken::Admin);
+        let admin = machine::client(members, &layout.path(CA), &token, options)?;
         let change = SetMember { id: None, peer_addr: machine.peer_addr() };
         let added = cluster::retry_if_changing(&admin, || admin.set_member(&change)).await?;
         cluster::wait_for_vote(&admin, &change, added.id, Instant::now() + VOTE_DEADLINE).await?;

@@ -28,7 +28,7 @@ use std::time::Duration;
 const LOCK_NAMESPACE: &str = "holdfast";
 const LOCK_NAME: &str = "upgrade";
 /// Maximum number of attempts to acquire the upgrade lock, each waiting up to [`WAIT_MS_MAX`].
-const LOCK_WAITS_MAX: u32 = 15;
+const LOCK_WAITS_MAX: usize = 15;
 /// Timeout for one program to restart and, if it is a controller, to catch up.
 const STEP_DEADLINE: Duration = Duration::from_secs(5 * 60);
 /// How long to wait for all controllers to be healthy before restarting anything.
@@ -79,11 +79,9 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
                 continue;
             }
             if service == Service::Controller && !args.force {
-                turn = Some(
-                    progress::until("waiting for other machines' upgrades", take_turn(client, &machine))
-                        .await?,
-                );
-                wait_until(OTHERS_DEADLINE, async || controllers_problem(client, &machine).await)
+                let waiting = take_turn(client, &machine);
+                turn = Some(progress::until("waiting for other machines' upgrades", waiting).await?);
+                wait_until(OTHERS_DEADLINE, async || check_controllers(client, &machine).await)
                     .await
                     .map_err(not_restarted)?;
             }
@@ -171,14 +169,11 @@ async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError
         wait_ms: Some(WAIT_MS_MAX),
         ..AcquireLock::default()
     };
-    let mut turn = Lease::acquire(client, &request).await;
-    for _ in 1..LOCK_WAITS_MAX {
-        if !turn.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::KeyHeld)) {
-            break;
-        }
-        turn = Lease::acquire(client, &request).await;
-    }
-    turn.map_err(not_restarted)
+    (|| Lease::acquire(client, &request))
+        .retry(std::iter::repeat_n(Duration::ZERO, LOCK_WAITS_MAX - 1))
+        .when(|error| error.kind() == Some(ApiErrorKind::KeyHeld))
+        .await
+        .map_err(not_restarted)
 }
 
 /// Restarts `service` with the installed binary, and waits until it serves.
@@ -193,17 +188,17 @@ async fn replace(
     services::replace(service).await?;
     let settings = if service == Service::Drone { DRONE_ENV } else { PROXY_ENV };
     let metrics = address_in(layout, machine, settings, "HOLDFAST_METRICS_LISTEN")?;
-    let problem = async || match (service, metrics) {
-        (Service::Controller, _) if !force => controllers_problem(client, machine).await,
+    let check = async || match (service, metrics) {
+        (Service::Controller, _) if !force => check_controllers(client, machine).await,
         (Service::Drone, _) if drone_start(layout) == last_start => {
-            Some("it has not started again".to_owned())
+            Err("it has not started again".to_owned())
         }
         (Service::Drone | Service::Proxy, Some(metrics)) if !is_ready(metrics).await => {
-            Some("it is not connected to a controller".to_owned())
+            Err("it is not connected to a controller".to_owned())
         }
-        _ => None,
+        _ => Ok(()),
     };
-    wait_until(STEP_DEADLINE, problem).await.map_err(|why| {
+    wait_until(STEP_DEADLINE, check).await.map_err(|why| {
         let unit = service.unit();
         CliError::Failed(format!(
             "{unit} is not back: {why}\nSee `journalctl -u {unit}`, and upgrade no other machine until it is."
@@ -211,38 +206,29 @@ async fn replace(
     })
 }
 
-/// Returns the reason, if any, why the cluster cannot spare a controller, as seen by the local one.
-async fn controllers_problem(client: &Client, machine: &Machine) -> Option<String> {
+/// Checks that the cluster can spare a controller, as seen by the local one.
+async fn check_controllers(client: &Client, machine: &Machine) -> Result<(), String> {
     let url = machine.url();
     if client.ready_at(&url).await != Ok(true) {
-        return Some(format!("{url} is not ready"));
+        return Err(format!("{url} is not ready"));
     }
-    let cluster = match client.get_cluster_at(&url).await {
-        Ok(cluster) => cluster,
-        Err(error) => return Some(error.to_string()),
-    };
+    let cluster = client.get_cluster_at(&url).await.map_err(|error| error.to_string())?;
     for member in &cluster.members {
         // Probe each member directly: just after an election, the health verdict omits missing members.
         match &member.url {
             Some(url) if client.ready_at(url).await == Ok(true) => {}
-            _ => return Some(format!("member {} at {} is not ready", member.id, member.peer_addr)),
+            _ => return Err(format!("member {} at {} is not ready", member.id, member.peer_addr)),
         }
     }
-    match client.verdict_at(&url).await {
-        Ok(health) => {
-            let mut problems = health.problems.iter();
-            problems
-                .find(|it| it.known_kind().is_some_and(|kind| UNSAFE.contains(&kind)))
-                .map(ToString::to_string)
-        }
-        Err(error) => Some(error.to_string()),
-    }
+    let health = client.verdict_at(&url).await.map_err(|error| error.to_string())?;
+    let found = health.problems.iter().find(|it| it.known_kind().is_some_and(|kind| UNSAFE.contains(&kind)));
+    found.map_or(Ok(()), |problem| Err(problem.to_string()))
 }
 
-/// Polls `problem` until it returns `None`. At the deadline, fails with the last problem.
-async fn wait_until(deadline: Duration, problem: impl AsyncFn() -> Option<String>) -> Result<(), String> {
-    let check = || async { problem().await.map_or(Ok(()), |problem| Err(clean(&problem))) };
-    check.retry(every(POLL, deadline)).await
+/// Repeats `check` until it succeeds. At the deadline, fails with its last error.
+async fn wait_until(deadline: Duration, check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
+    let attempt = || async { check().await.map_err(|problem| clean(&problem)) };
+    attempt.retry(every(POLL, deadline)).await
 }
 
 async fn level_advice(client: &Client) -> Option<String> {

@@ -127,23 +127,15 @@ pub(crate) fn finish(
         ));
     }
     let of_platform = |text: String| if has_platform { text } else { String::new() };
+    let isolation = if plan.isolation().is_on { "isolated" } else { "not isolated" };
+    let backups = machine.has(MachineRole::Controller).then(|| backups_text(plan, has_platform));
     let mut text = fields(&[
         ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
         ("cluster", tolerance(controllers.len())),
         ("URLs", if has_domain { urls_text(plan, acme) } else { String::new() }),
-        (
-            "backends",
-            of_platform(if plan.isolation().is_on { "isolated" } else { "not isolated" }.to_owned()),
-        ),
+        ("backends", of_platform(isolation.to_owned())),
         ("files", of_platform(files_text(plan))),
-        (
-            "backups",
-            if machine.has(MachineRole::Controller) {
-                backups_text(plan, has_platform)
-            } else {
-                String::new()
-            },
-        ),
+        ("backups", backups.unwrap_or_default()),
     ]);
     let mut commands = Vec::new();
     if !has_systemd(layout) {
@@ -161,9 +153,7 @@ pub(crate) fn finish(
             text += &format!("\nFor the command line:\n  export HOLDFAST_CLI_CONFIG={settings}\n");
         }
     }
-    let name = &machine.name;
-    let address = machine.address;
-    let roles = &machine.roles;
+    let Machine { name, address, roles, .. } = machine;
     let mut value = json!({"name": name, "address": address, "roles": roles, "controllers": controllers, "start": commands});
     let mut text = text.trim_end().to_owned();
     if let Some(acme) = acme {

@@ -74,6 +74,7 @@ impl Service {
     fn command(self, layout: &Layout, backs_up_files: bool) -> Result<String, CliError> {
         let word = |path: &Path| shell_word(&path.display().to_string());
         let data = |name| word(&layout.data.join(name));
+        let program = word(&sibling_program(self.program())?);
         let (settings, user, arguments) = match self {
             Self::Controller => {
                 (CONTROLLER_ENV, Some(CONTROLLER_USER), format!(" --data-dir {}", data(CONTROLLER_DATA)))
@@ -86,15 +87,8 @@ impl Service {
                 format!(" snapshot save {} ${{KEEP:+--keep $KEEP}}", data(BACKUPS)),
             ),
             Self::Renew => {
-                let dir = layout
-                    .trial_dir
-                    .as_deref()
-                    .map(|dir| format!(" --dir {}", word(dir)))
-                    .unwrap_or_default();
-                return Ok(format!(
-                    "exec {} machines renew --watch{dir}",
-                    word(&sibling_program(self.program())?)
-                ));
+                let dir = layout.trial_dir.as_deref().map(|dir| format!(" --dir {}", word(dir)));
+                return Ok(format!("exec {program} machines renew --watch{}", dir.unwrap_or_default()));
             }
         };
         let capabilities = if self == Self::Proxy {
@@ -107,7 +101,6 @@ impl Service {
             format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig keep {capabilities}")
         });
         let settings = word(&layout.path(settings));
-        let program = word(&sibling_program(self.program())?);
         let program = as_user.unwrap_or_default() + &program;
         let run = if backs_up_files {
             let files = format!(r#"exec {program} files backup "$FILES_BACKUP" --with-controllers"#);
@@ -155,14 +148,11 @@ pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     }
     let unit = service.unit();
     // `enable` also loads the drop-in. Avoid `enable --now`, which exits with 0 even if the start fails.
-    let Err(problem) = async {
+    let start = async {
         output("systemctl", &["enable", "--quiet", unit]).await?;
         output("systemctl", &["start", unit]).await
-    }
-    .await
-    else {
-        return Ok(());
     };
+    let Err(problem) = start.await else { return Ok(()) };
     let lines = (2 * LOG_LINES).to_string();
     let log = output("journalctl", &["--no-pager", "--output=cat", "--lines", &lines, "--unit", unit]).await;
     Err(CliError::Failed(format!("{unit} did not start: {problem}\n{}", log.unwrap_or_default())))
@@ -228,18 +218,12 @@ impl TemporaryController {
     /// Waits for the controller to exit unexpectedly, and returns an error with the end of its log.
     pub(crate) async fn failure(&mut self) -> CliError {
         let mut log = String::new();
+        let exited = self.child.wait().await;
         // Ignore errors: the message is useful even without the log.
-        let _ = self
-            .child
-            .wait()
-            .await
-            .and_then(|_| self.log.rewind())
-            .and_then(|()| self.log.read_to_string(&mut log));
+        let _ = exited.and_then(|_| self.log.rewind()).and_then(|()| self.log.read_to_string(&mut log));
         let lines: Vec<_> = log.lines().map(clean).collect();
-        CliError::Failed(format!(
-            "the controller has exited:\n{}",
-            lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
-        ))
+        let last_lines = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        CliError::Failed(format!("the controller has exited:\n{last_lines}"))
     }
 
     pub(crate) async fn stop(mut self) -> Result<(), CliError> {

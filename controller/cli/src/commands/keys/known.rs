@@ -37,9 +37,8 @@ pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) 
         confirm(&risk, "Delete the key?", "to delete it", out)?;
     }
     wait_for_abandoned_lock(client, of).await;
-    let spinner = progress::spinner(&format!("deleting {named}"));
-    let existed = client.delete_key(&of.name, &of.namespace).await?;
-    drop(spinner);
+    let deleting = client.delete_key(&of.name, &of.namespace);
+    let existed = progress::until(&format!("deleting {named}"), deleting).await?;
     let text = if existed {
         // The deletion has succeeded, so a failed listing must not fail the command.
         let backups = client.backups().await.unwrap_or_default();

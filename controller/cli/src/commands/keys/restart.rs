@@ -50,10 +50,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         Some(key) if may_renew => key,
         _ => return Err(refused("it is suspended, or kept with another template")),
     };
-    let spinner = progress::spinner(&format!("restarting {named}"));
-    let restarted = restarter.restart(&key, 0).await?;
-    drop(spinner);
-    match restarted {
+    match progress::until(&format!("restarting {named}"), restarter.restart(&key, 0)).await? {
         Restarted::Works(new) => {
             let from = started_from(Some(&template), new.template_version);
             let mut text = format!("{named} is restarted from {from}: {} is {}", new.id, new.status);

@@ -3,15 +3,11 @@ use crate::common::{CliError, KeyArgs, Out, progress};
 use holdfast_client::Client;
 use serde_json::json;
 
-pub(crate) async fn run(
-    client: &Client,
-    KeyArgs { name, namespace }: &KeyArgs,
-    out: &Out,
-) -> Result<(), CliError> {
+pub(crate) async fn run(client: &Client, of: &KeyArgs, out: &Out) -> Result<(), CliError> {
+    let KeyArgs { name, namespace } = of;
     let named = key(namespace, name);
-    let spinner = progress::spinner(&format!("waiting for the holder of {named} to end"));
-    let stopped = client.stop_key(name, namespace).await?;
-    drop(spinner);
+    let doing = format!("waiting for the holder of {named} to end");
+    let stopped = progress::until(&doing, client.stop_key(name, namespace)).await?;
     let text = match &stopped {
         Some(stopped) => {
             let who = stopped.holder.as_ref().or(stopped.backend.as_ref()).map_or("", String::as_str);
