@@ -57,7 +57,7 @@ pub(crate) struct InitArgs {
     /// Directory of the CA for --acme; by default that of Let's Encrypt
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
-    /// Networks that reach the ports of isolated backends without a proxy
+    /// Networks that may connect to isolated backends directly, without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = isolation::network)]
     allow_inbound: Vec<String>,
     /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_*

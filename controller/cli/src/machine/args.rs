@@ -28,14 +28,15 @@ pub(crate) struct MachineArgs {
     /// Name of this machine; by default its host name. Its drone is called dr-NAME
     #[arg(long, value_parser = checked("name", check_machine_name))]
     pub(crate) name: Option<String>,
-    /// Programs to run here: controller, drone, proxy. By default all that the join token allows, or only a drone once it admits no more controllers
+    /// Programs to run here: controller, drone, proxy. By default all three for init. For join, all that the
+    /// join token allows, or only a drone once the token admits no more controllers
     #[arg(long, value_name = "ROLE,...", value_delimiter = ',')]
     pub(crate) roles: Vec<MachineRole>,
     /// Whether the drone runs backends as processes or as containers
     #[arg(long, value_name = "process|docker", default_value = "process", value_parser = ["process", "docker"], hide_possible_values = true)]
     pub(crate) runtime: String,
-    /// Give each backend its own /tmp, terminals and network. On unless set to false; the choice of init is the
-    /// default of join
+    /// Give each backend its own /tmp, terminals and network; by default true for init, and the cluster's
+    /// setting for join
     #[arg(
         long,
         value_name = "BOOL",

@@ -94,7 +94,7 @@ Example:
         #[arg(long)]
         yes: bool,
     },
-    /// End whoever holds a key, a backend or a program, and wait until that holder no longer has it
+    /// Stop the backend or program that holds a key, and wait until it no longer holds the key
     #[command(after_help = "\
 A backend is terminated gracefully. A program learns of the stop at its next renewal, and the key is free when the program has
 released it or its lease has expired. Later holders are not affected, so a standby takes over and a kept key starts again.
@@ -103,10 +103,11 @@ Ctrl-C ends the wait, but not the stop.
 Example:
   holdfast keys stop nightly")]
     Stop(KeyArgs),
-    /// Let the lease of a key's holder run out. Until allow-renewal, neither keep nor a key URL starts it again, but a connect
-    /// or a lock's standby can take it
+    /// Let the lease of a key's holder run out. Until allow-renewal, the key is not started by keep or by a
+    /// key URL, but a connect or a program that waits for the lock can take it
     PreventRenewal(KeyArgs),
-    /// Undo prevent-renewal: let keep and key URLs start the key, and renew it unless a renewal that was due has been refused
+    /// Undo prevent-renewal, so that keep and key URLs start the key and its lease is renewed; a holder whose
+    /// renewal was already refused still ends
     AllowRenewal(KeyArgs),
     /// Terminate the backend of a template's key, start the next one, and wait until that is ready
     #[command(after_help = "\

@@ -17,10 +17,11 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Args)]
 #[command(after_help = "Run it once, on a controller's machine. Running backends stay as they are.")]
 pub(crate) struct IsolateArgs {
-    /// Networks that reach backends' ports without a proxy, or none; by default those that were named last
+    /// Networks that may connect to backends directly, without a proxy, or `none` to clear the list; by
+    /// default the current list is kept
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',')]
     allow_inbound: Vec<String>,
-    /// Let new backends share their machine again
+    /// Turn isolation off for new backends
     #[arg(long)]
     off: bool,
     #[command(flatten)]

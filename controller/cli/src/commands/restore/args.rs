@@ -27,33 +27,33 @@ pub(crate) struct RestoreArgs {
     /// Archive from `holdfast machines save-settings`, for a new machine that has the saved machine's address
     #[arg(long, value_name = "FILE")]
     pub(super) settings: Option<PathBuf>,
-    /// Backup of the controllers to restore; by default the newest of this controller's state, this machine's
-    /// backups, and those in the backup of the files
+    /// Backup of the controllers to restore; by default the newest state found in this machine's controller,
+    /// its local backups, and the backup of --from
     #[arg(long, value_name = "FILE")]
     pub(super) backup: Option<PathBuf>,
-    /// Backup of the files, with the AWS_* variables, or none; by default that of this machine's hourly
-    /// backups
+    /// URL of the backup of the files, read with the AWS_* variables, or `none` to restore without it; by
+    /// default the target of this machine's hourly backups
     #[arg(long, value_name = "URL|none")]
     pub(super) from: Option<String>,
-    /// Machines to remove instead of waiting for them, besides the controllers' machines that cannot be
-    /// reached
+    /// Machines to remove instead of waiting for them; controllers' machines that cannot be reached are
+    /// removed without being named
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = checked("lost", check_machine_name))]
     pub(super) lost: Vec<String>,
     /// How long to wait for the other machines
     #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
     pub(super) wait_timeout_ms: u64,
-    /// The old cluster's longest ttl at its end; no key is acquired for this long. Asked for unless this
-    /// machine was one of its controllers
+    /// Longest ttl that the old cluster allowed when it stopped; the new cluster grants no key for this long.
+    /// The command asks for it unless this machine was one of the old controllers
     #[arg(long, value_name = "DURATION")]
     pub(super) quarantine: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(super) above_token: Option<u64>,
-    /// Continue even if keys may lose writes, or --join gives up changes that only this machine has
+    /// Continue even if keys may lose writes, or if --join discards changes that only this machine has
     #[arg(long)]
     pub(super) accept_loss: bool,
-    /// Confirm that the controllers that cannot be reached stay off, keep the listed access tokens,
-    /// take this machine's branch if the sources have diverged, and ask nothing; a loss still needs --accept-loss
+    /// Do not ask: confirm that unreachable controllers stay off, keep the listed access tokens, and choose
+    /// this machine's state if the backups have diverged. Losing data still needs --accept-loss
     #[arg(long)]
     pub(super) yes: bool,
     /// Join the cluster that another machine is restoring; that machine prints the value to pass

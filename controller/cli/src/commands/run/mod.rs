@@ -72,8 +72,8 @@ pub(crate) struct RunArgs {
     /// Holder name shown in listings and watches, such as a leader's address; by default this host and process
     #[arg(long)]
     holder: Option<String>,
-    /// How long the key stays blocked if this machine dies; by default the cluster's expiry. The command survives an outage of
-    /// half as long; below 6s, a change of leader may end it
+    /// How long the key stays held if this machine dies; by default the cluster's lease expiry. The command
+    /// survives a cluster outage of half as long; below 6s, a change of leader may end the command
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
     ttl_ms: Option<u64>,
     #[command(flatten)]
@@ -84,7 +84,9 @@ pub(crate) struct RunArgs {
     /// Hold the key for at least this long, so that a short job does not run again on a machine that starts it a little later
     #[arg(long = "min-hold", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("min-hold", 0..=u64::MAX))]
     min_hold_ms: u64,
-    /// How long processes that the command leaves behind may run, under the key, before they are killed
+    /// How long processes that the command leaves behind may run, under the key, before they are killed. If
+    /// the command dies of SIGTERM or exits with 143, those in its process group get up to 90s even if this
+    /// is shorter
     #[arg(long = "grace", value_name = "DURATION", default_value = "2s", value_parser = duration_ms("grace", 0..=u64::MAX))]
     grace_ms: u64,
     /// How to make sure that no process of the command outlives the key; by default the first of these that works

@@ -108,8 +108,9 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// The old cluster's longest ttl at its end; no key is acquired for this long after startup. A
-    /// controller's machine that has joined knows the value; elsewhere the command asks
+    /// Longest ttl that the old cluster allowed when it stopped; the new cluster grants no key for this long
+    /// after its start. The command asks for it unless `holdfast init` or `holdfast join` set up this
+    /// controller
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup

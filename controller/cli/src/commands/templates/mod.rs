@@ -35,14 +35,15 @@ pub(crate) enum TemplatesCommand {
         #[arg(last = true, value_name = "COMMAND")]
         command: Vec<String>,
     },
-    /// Store a template, or its next version; running backends keep theirs. Version numbers grow in jumps
+    /// Store a template, or its next version; running backends keep their version. Version numbers are not
+    /// consecutive
     #[command(after_help = "Example:
   holdfast templates new > app.toml
   holdfast templates put app app.toml")]
     Put {
         #[command(flatten)]
         version: VersionArgs,
-        /// Do not ask before storing `namespaces` that take a host name offline
+        /// Do not ask, even if the new `namespaces` would take a host name offline
         #[arg(long)]
         yes: bool,
     },

@@ -34,16 +34,18 @@ pub(crate) struct DeployArgs {
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]
     force: bool,
-    /// Terminate no backend but that of --try-key: each keeps its version until it ends, as by its idle limit
+    /// Restart only the backend of --try-key; the others keep their version until they end, for example at
+    /// their idle limit
     #[arg(long)]
     when_idle: bool,
-    /// Try the version on this key if it is healthy or no other is; by default on a running key, or at the next start
+    /// Key on which to try the version; another healthy key is preferred if this one is not healthy. By
+    /// default a running key, or else the next key that starts
     #[arg(long, value_name = "KEY")]
     try_key: Option<String>,
     /// Namespace of --try-key
     #[arg(long, default_value = "", hide_default_value = true, requires = "try_key")]
     namespace: String,
-    /// Do not ask before storing `namespaces` that take a host name offline
+    /// Do not ask, even if the new `namespaces` would take a host name offline
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
