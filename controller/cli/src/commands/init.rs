@@ -183,7 +183,8 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
     let Machine { name, address, .. } = earlier.clone();
     if unfinished.joins_ca.is_some() {
         return Err(refused(
-            "this machine has begun to join a cluster; repeat `holdfast join`, or run `holdfast leave --force`",
+            "this machine has begun to join a cluster; repeat `holdfast join`, or run \
+             `holdfast leave --force`",
         ));
     }
     if given.name.as_ref().is_some_and(|given| *given != name)

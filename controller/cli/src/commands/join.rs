@@ -70,7 +70,8 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     let (ca, source) = progress::until("looking for the cluster", find_cluster(&token)).await?;
     if earlier.as_ref().is_some_and(|(_, unfinished)| unfinished.joins_ca.as_ref() != Some(&ca)) {
         return Err(refused(
-            "an init, or a join to another cluster, was interrupted here; repeat it, or run `holdfast leave --force`",
+            "an init, or a join to another cluster, was interrupted here; repeat it, or run \
+             `holdfast leave --force`",
         ));
     }
     let ca_file = tempfile::NamedTempFile::new().and_then(|file| std::fs::write(&file, &ca).map(|()| file));

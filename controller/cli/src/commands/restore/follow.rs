@@ -22,9 +22,10 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(super) async fn run(here: &ThisMachine, NewCluster { id, address }: &NewCluster) -> Result<(), CliError> {
     let client = here.admin(format!("https://{}", SocketAddr::new(*address, API_PORT)))?;
     let cluster = client.get_cluster().await.map_err(|error| match error.kind() {
-        Some(ApiErrorKind::Unauthorized) => refused("the restored cluster does not know this machine: it was \
-             given up as lost, or has joined after the backup. Run `holdfast leave --force`, which sets its data \
-             aside, and join again"),
+        Some(ApiErrorKind::Unauthorized) => refused(
+            "the restored cluster does not know this machine: it was given up as lost, or has joined after \
+             the backup. Run `holdfast leave --force`, which sets its data aside, and join again",
+        ),
         _ => refused(plain(error.into()).to_string()),
     })?;
     if cluster.cluster_id.as_ref() != Some(id) {
