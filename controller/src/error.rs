@@ -63,6 +63,20 @@ impl Failure {
         FieldError::new(field, problem).into()
     }
 
+    /// Returns an `InvalidRequest` error that names no single field.
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(ApiErrorKind::InvalidRequest, message)
+    }
+
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(ApiErrorKind::Forbidden, message)
+    }
+
+    /// Returns an `Other` error, for a fault that is not the caller's. Its message is logged.
+    pub fn internal(cause: impl ToString) -> Self {
+        Self::new(ApiErrorKind::Other, cause.to_string())
+    }
+
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ApiErrorKind::NotFound, message)
     }
@@ -73,7 +87,7 @@ impl Failure {
 
     /// Returns an `InvalidRequest` error with an HTTP status other than 400.
     pub fn invalid_with(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status: Some(status), ..Self::new(ApiErrorKind::InvalidRequest, message) }
+        Self { status: Some(status), ..Self::bad_request(message) }
     }
 
     pub fn too_large(message: impl Into<String>) -> Self {
@@ -118,7 +132,7 @@ impl Failure {
 
 impl From<FieldError> for Failure {
     fn from(error: FieldError) -> Self {
-        Self::new(ApiErrorKind::InvalidRequest, error.to_string())
+        Self::bad_request(error.to_string())
     }
 }
 
@@ -144,7 +158,7 @@ impl From<ReadError> for Failure {
 
 impl From<StateError> for Failure {
     fn from(error: StateError) -> Self {
-        Self::new(ApiErrorKind::Other, format!("reading the state failed: {error}"))
+        Self::internal(format!("reading the state failed: {error}"))
     }
 }
 

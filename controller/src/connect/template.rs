@@ -6,9 +6,9 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::key_url::KeyToken;
+use holdfast_api::KeyConfig;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
-use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{TemplateReads, TemplateRecord};
@@ -70,7 +70,7 @@ impl PlannedTemplate {
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);
-        let key_url = url.map_err(|error| Failure::new(ApiErrorKind::InvalidRequest, error.to_string()))?;
+        let key_url = url.map_err(|error| Failure::bad_request(error.to_string()))?;
         Ok(KeyUrlInfo { key_url, expires_at: token.expires_at_ms })
     }
 }

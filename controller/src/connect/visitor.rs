@@ -3,7 +3,6 @@
 use super::{AsOf, is_deeper};
 use crate::error::Failure;
 use crate::secrets::{connection_token, ids};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::limits::USER_BYTES_MAX;
 use holdfast_api::names::check_text;
 use holdfast_state::access::issuer_id;
@@ -97,8 +96,7 @@ impl Visitor {
             // The backend may be newer than `index`, and a token older than its backend is not routed.
             issued_index: index.max(holder.token),
         };
-        let token = connection_token::issue(key, &payload)
-            .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        let token = connection_token::issue(key, &payload).map_err(Failure::internal)?;
         Ok(Issued { token, secret: Some(payload.secret), expires_at_ms: Some(payload.expires_at_ms) })
     }
 }

@@ -32,7 +32,7 @@ pub fn check_template<R: ReadState>(
         return Ok(());
     }
     let why = "this needs an admin token, unless the key's files were last used by a template that has \"checkpoints\": true";
-    Err(Failure::new(ApiErrorKind::Forbidden, why))
+    Err(Failure::forbidden(why))
 }
 
 /// Runs [`check_template`] on the template that last used the key's files, so the caller cannot pick one.

@@ -44,7 +44,7 @@ async fn own_target(app: &App, MoveFiles { from, to, epoch, .. }: &MoveFiles) ->
     }
     let target = to.clone();
     let has_open_keys = tokio::task::spawn_blocking(move || has_open_keys(&view, &target)).await;
-    if has_open_keys.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?? {
+    if has_open_keys.map_err(Failure::internal)?? {
         return refused(format!(
             "keys in {to} are running or unsaved, and a new epoch would end them; drain its drones too"
         ));

@@ -66,7 +66,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(TakeOverPlan::default());
     }
     let drones = tokio::task::spawn_blocking(move || store_drones(&view, now_ms)).await;
-    let mut drones = drones.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))??;
+    let mut drones = drones.map_err(Failure::internal)??;
     drones.retain(|(_, drone)| drone.scheduling().condition.files_store() == Some(CLUSTER_STORE));
     let unavailable = |error: TakeOverError| Failure::files_unavailable(error.to_string());
     let plan = app.copies.plan_take_over(progress.clone()).await.map_err(unavailable)?;
@@ -121,7 +121,7 @@ pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
 async fn own(app: &App, epoch: u64) -> Result<(), Failure> {
     let view = app.store.local().view;
     let awaited = tokio::task::spawn_blocking(move || awaited_drones(&view, CLUSTER_STORE)).await;
-    let awaited = awaited.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))??;
+    let awaited = awaited.map_err(Failure::internal)??;
     let action = FilesAction::Own { awaited: awaited.into_iter().collect() };
     match confirmed::propose(app, FilesCommand { store: CLUSTER_STORE.to_owned(), epoch, action })
         .await?

@@ -303,7 +303,7 @@ async fn authorise<'a>(
         Rule::Owner if request.extensions.get::<FromOwner>().is_none() => {
             let message = "this controller serves only the user who runs it: connect as that user, or run a controller \
                            with --auth tokens";
-            return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+            return Err(Failure::forbidden(message).into());
         }
         Rule::Open | Rule::Owner => {
             guard.own.check_host(request)?;
@@ -311,7 +311,7 @@ async fn authorise<'a>(
         }
         Rule::Forward { .. } if path == batch::PATH => {
             let message = "the --forward-auth service decides by path, so each call must use its plain route";
-            return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+            return Err(Failure::forbidden(message).into());
         }
         Rule::Forward { service, url } => {
             Box::pin(ask(service, url, &request.method, forwarded(&request.headers, below))).await?;
@@ -384,7 +384,7 @@ async fn ask(
             let error = error.without_url();
             tracing::warn!(%error, "the service of --forward-auth did not answer");
             let message = "the --forward-auth service is unavailable; nothing was done";
-            let failure = Failure::new(ApiErrorKind::Other, message);
+            let failure = Failure::internal(message);
             Err(Failure { status: Some(StatusCode::BAD_GATEWAY), ..failure }.into())
         }
     }

@@ -16,9 +16,9 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
+use holdfast_api::FieldError;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
-use holdfast_api::{ApiErrorKind, FieldError};
 use holdfast_state::entry::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -53,9 +53,9 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
-        let Path(args) = Path::<T>::from_request_parts(parts, state).await.map_err(|e: PathRejection| {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("path: {}", e.body_text()))
-        })?;
+        let Path(args) = Path::<T>::from_request_parts(parts, state)
+            .await
+            .map_err(|e: PathRejection| Failure::bad_request(format!("path: {}", e.body_text())))?;
         Ok(Self(args))
     }
 }
@@ -162,9 +162,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         let waits = parts.headers.contains_key(header::EXPECT);
         let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, waits, || token_holder(&parts)))
             .await
-            .map_err(|_| {
-                Failure::new(ApiErrorKind::InvalidRequest, "the body did not arrive within 30 s")
-            })??;
+            .map_err(|_| Failure::bad_request("the body did not arrive within 30 s"))??;
         if let Some(ReadBody(read)) = parts.extensions.get() {
             let _ = read.set(body.clone());
         }
@@ -226,9 +224,8 @@ async fn read_body(
     let take_slot = || Ok((LARGE_BODIES_OF_A_TOKEN.begin(sender())?, LARGE_BODIES.take()?));
     let mut slot = None;
     while let Some(chunk) = stream.next().await {
-        let chunk = chunk.map_err(|error| {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("the body could not be read: {error}"))
-        })?;
+        let chunk =
+            chunk.map_err(|error| Failure::bad_request(format!("the body could not be read: {error}")))?;
         seen_bytes = seen_bytes.saturating_add(chunk.len());
         if seen_bytes > DRAIN_BYTES_MAX {
             break;

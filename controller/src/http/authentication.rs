@@ -187,16 +187,13 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
     let digest = access_secrets::digest(bearer(headers)?);
     let Some(file) = file.map(Path::to_owned) else {
         let message = "this controller has no --bootstrap-token-file, so it cannot form a cluster";
-        return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+        return Err(Failure::forbidden(message).into());
     };
     let secret = tokio::task::spawn_blocking(move || access_secrets::read(&file)).await;
     let secret = secret.unwrap_or_else(|error| Err(error.to_string())).map_err(|problem| {
         tracing::error!("--bootstrap-token-file {problem}");
         // Keep the details out of the response, since the caller is not authenticated.
-        Failure::new(
-            ApiErrorKind::Other,
-            "--bootstrap-token-file is not usable; the controller's log says why",
-        )
+        Failure::internal("--bootstrap-token-file is not usable; the controller's log says why")
     })?;
     if access_secrets::digest(&secret) != digest {
         return Err(Refused::Unauthorized("this is not the token in --bootstrap-token-file"));

@@ -15,7 +15,6 @@ use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use holdfast_api::ApiErrorKind;
 use reqwest::Url;
 use std::net::IpAddr;
 
@@ -37,7 +36,7 @@ impl OwnOrigins {
         let is_foreign =
             headers.get(FETCH_SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
         if is_foreign && !headers.contains_key(ORIGIN) {
-            return Err(forbidden("pages of other origins may not embed /ctrl, or link to it".to_owned()));
+            return Err(Failure::forbidden("pages of other origins may not embed /ctrl, or link to it"));
         }
         let is_own = |origin: &HeaderValue| {
             let page = origin.to_str().ok().and_then(|origin| Url::parse(origin).ok());
@@ -45,7 +44,7 @@ impl OwnOrigins {
         };
         match headers.get_all(ORIGIN).iter().find(|origin| !is_own(origin)) {
             None => Ok(()),
-            Some(origin) => Err(forbidden(format!(
+            Some(origin) => Err(Failure::forbidden(format!(
                 "pages of the origin {} may not use /ctrl; if it is your own, name it by --allowed-origin",
                 shown(origin.as_bytes())
             ))),
@@ -60,11 +59,11 @@ impl OwnOrigins {
             .chain(request.headers.get_all(HOST).iter().map(HeaderValue::as_bytes))
             .peekable();
         if hosts.peek().is_none() {
-            return Err(forbidden("the request has no Host".to_owned()));
+            return Err(Failure::forbidden("the request has no Host"));
         }
         match hosts.find(|host| !self.is_own_host(host)) {
             None => Ok(()),
-            Some(host) => Err(forbidden(format!(
+            Some(host) => Err(Failure::forbidden(format!(
                 "{} is no name of this controller; ask it by its --advertise-url or an IP address, or add \
                  --allowed-origin http://NAME",
                 shown(host)
@@ -80,10 +79,6 @@ impl OwnOrigins {
         address.parse::<IpAddr>().is_ok()
             || own.chain(["localhost"]).any(|own| own.eq_ignore_ascii_case(host))
     }
-}
-
-fn forbidden(message: String) -> Failure {
-    Failure::new(ApiErrorKind::Forbidden, message)
 }
 
 fn shown(value: &[u8]) -> String {

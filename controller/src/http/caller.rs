@@ -5,7 +5,7 @@ use crate::error::{Failure, shortened};
 use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_state::access::AccessReads;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Refusal;
@@ -65,7 +65,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let known = parts.extensions.get::<Self>().cloned();
-        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "no access rule is defined for this path"))
+        known.ok_or_else(|| Failure::internal("no access rule is defined for this path"))
     }
 }
 
@@ -95,7 +95,7 @@ impl Caller {
 
     /// Returns the error for a `lock` token that accesses a backend's key.
     pub fn no_backends() -> Failure {
-        Failure::new(ApiErrorKind::Forbidden, "the key is for backends, and the role lock is only for locks")
+        Failure::forbidden("the key is for backends, and the role lock is only for locks")
     }
 
     pub fn needs_grants(&self) -> bool {
@@ -120,8 +120,7 @@ impl Caller {
             found = app.read(Consistency::Linearizable).await?.view.template(name)?;
         }
         match found.filter(|record| self.sees(&record.template)) {
-            Some(record) if record.template.has_secrets_and_mount() => Err(Failure::new(
-                ApiErrorKind::Forbidden,
+            Some(record) if record.template.has_secrets_and_mount() => Err(Failure::forbidden(
                 "the template has `env`, `key_env` or code, and a `mount` to which a tenant's own programs can write; \
                  use a token with --templates, or `files` in place of the mount",
             )),
@@ -154,7 +153,7 @@ impl Caller {
         let message = format!(
             "this access token can only connect by these templates, and end and read their backends: {own}"
         );
-        Err(Failure::new(ApiErrorKind::Forbidden, message))
+        Err(Failure::forbidden(message))
     }
 
     pub fn drone(&self) -> Option<&str> {
@@ -168,7 +167,7 @@ impl Caller {
                 let message = format!(
                     "this access token is restricted to the namespace {own:?}, and cannot use another; a request that names none is for the default namespace"
                 );
-                Err(Failure::new(ApiErrorKind::Forbidden, message))
+                Err(Failure::forbidden(message))
             }
             _ => Ok(()),
         }

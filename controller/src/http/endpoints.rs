@@ -5,7 +5,7 @@ use crate::error::{Failure, shortened};
 use axum::extract::{MatchedPath, Query};
 use axum::http::request::Parts;
 use axum::http::{Method, Uri};
-use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use holdfast_api::{AccessGrant, AccessRole};
 
 /// The roles that may use an endpoint. Administrators may use every endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Users {
         let role = grant.role.as_str();
         let message =
             format!("the role {role} of this access token does not allow {method} {}", shortened(path));
-        Err(Failure::new(ApiErrorKind::Forbidden, message))
+        Err(Failure::forbidden(message))
     }
 
     /// Returns true if requests are written to the audit log, and their tokens checked with the leader.
@@ -106,7 +106,7 @@ pub fn find<'a>(endpoints: &'a [Endpoint], request: &Parts) -> Result<Option<&'a
 
 /// Returns the query parameters in order, including duplicates.
 pub fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>, Failure> {
-    let invalid = |problem| Failure::new(ApiErrorKind::InvalidRequest, format!("query: {problem}"));
+    let invalid = |problem| Failure::bad_request(format!("query: {problem}"));
     Query::try_from_uri(uri).map(|Query(pairs)| pairs).map_err(|error| invalid(error.body_text()))
 }
 
@@ -122,7 +122,7 @@ impl Parameters {
         for (at, (name, _)) in given.iter().enumerate() {
             let refused = |problem: &str| {
                 let name = shortened(name);
-                Err(Failure::new(ApiErrorKind::InvalidRequest, format!("query: {name:?} {problem}")))
+                Err(Failure::bad_request(format!("query: {name:?} {problem}")))
             };
             if !known.contains(&name.as_str()) {
                 let all = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };

@@ -2,15 +2,11 @@
 
 use crate::error::{Failure, shortened};
 use holdfast_api::limits::BODY_CONTAINERS_MAX;
-use holdfast_api::{ApiErrorKind, message, whole_numbers};
+use holdfast_api::{message, whole_numbers};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::error::Category;
-
-fn invalid(problem: impl Into<String>) -> Failure {
-    Failure::new(ApiErrorKind::InvalidRequest, problem)
-}
 
 /// Parses a JSON object, and refuses any field that `T` skips.
 ///
@@ -26,7 +22,7 @@ pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     });
     // Report an unknown field first, since a typo also causes a less helpful "missing field".
     if let Some(field) = unknown {
-        return Err(invalid(format!("{field}: unknown field")));
+        return Err(Failure::bad_request(format!("{field}: unknown field")));
     }
     parsed
         .and_then(|value| json.end().map(|()| value))
@@ -49,14 +45,14 @@ fn named_error<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Option<Failure> {
     let error = serde_path_to_error::deserialize::<_, T>(&mut json).err()?;
     let problem = message::without_string(error.inner());
     Some(match (error.inner().classify(), error.path().to_string().as_str()) {
-        (Category::Data, "." | "?") => invalid(format!("body: {problem}")),
-        (Category::Data, path) => invalid(format!("{path}: {problem}")),
+        (Category::Data, "." | "?") => Failure::bad_request(format!("body: {problem}")),
+        (Category::Data, path) => Failure::bad_request(format!("{path}: {problem}")),
         _ => not_json(error.inner()),
     })
 }
 
 fn not_json(error: &serde_json::Error) -> Failure {
-    invalid(format!("body is not JSON: {error}"))
+    Failure::bad_request(format!("body is not JSON: {error}"))
 }
 
 /// Refuses a body that serde would explain badly, misread, or spend too much memory on.
@@ -64,14 +60,14 @@ fn check_outline(body: &[u8]) -> Result<(), Failure> {
     let containers =
         || whole_numbers::tokens(body).filter(|(_, token)| matches!(*token, b"{" | b"[")).count();
     match body.trim_ascii_start() {
-        [] => Err(invalid("body is empty, but JSON is expected")),
+        [] => Err(Failure::bad_request("body is empty, but JSON is expected")),
         // Reject arrays, which serde would accept as the fields of a struct.
-        [b'[', ..] => Err(invalid("body: an object is expected, not an array")),
-        _ if encoding_rs::Encoding::for_bom(body).is_some() => {
-            Err(invalid("body is not JSON: it begins with a byte-order mark; send UTF-8 without one"))
-        }
+        [b'[', ..] => Err(Failure::bad_request("body: an object is expected, not an array")),
+        _ if encoding_rs::Encoding::for_bom(body).is_some() => Err(Failure::bad_request(
+            "body is not JSON: it begins with a byte-order mark; send UTF-8 without one",
+        )),
         _ if body.len() > BODY_CONTAINERS_MAX && containers() > BODY_CONTAINERS_MAX => {
-            Err(invalid(format!("body has more than {BODY_CONTAINERS_MAX} objects and arrays")))
+            Err(Failure::bad_request(format!("body has more than {BODY_CONTAINERS_MAX} objects and arrays")))
         }
         _ => Ok(()),
     }
@@ -95,6 +91,7 @@ fn dotted(path: &Path<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_api::ApiErrorKind;
     use holdfast_api::http::ConnectRequest;
     use holdfast_api::lock::RenewLocks;
 

@@ -6,7 +6,6 @@ use crate::error::Failure;
 use axum::Json;
 use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
 use holdfast_api::templates::StartedFrom;
 use holdfast_state::backends::BackendRecord;
@@ -76,6 +75,6 @@ pub async fn scan<T: Send + 'static>(
     };
     match tokio::task::spawn_blocking(scan).await {
         Ok(result) => result,
-        Err(error) => Err(Failure::new(ApiErrorKind::Other, format!("a scan failed: {error}"))),
+        Err(error) => Err(Failure::internal(format!("a scan failed: {error}"))),
     }
 }

@@ -82,9 +82,7 @@ async fn init(
     let waiting = waiting.upgrade().ok_or(InitError::Busy)?;
     // Spawn a task, so that the init continues if the caller disconnects.
     let forming = tokio::spawn(async move { waiting.init(&request).await });
-    let formed = forming.await.map_err(|error| {
-        Failure::new(holdfast_api::ApiErrorKind::Other, format!("the init failed: {error}"))
-    })??;
+    let formed = forming.await.map_err(|error| Failure::internal(format!("the init failed: {error}")))??;
     let members = formed.members.into_iter().map(|(id, peer_addr)| NewMember { id, peer_addr }).collect();
     Ok(Json(InitResult { cluster_id: formed.cluster_id, members }))
 }

@@ -19,7 +19,7 @@ use holdfast_api::key_url::host_name;
 use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
-use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::hosts::{HostReads, HostRecord};
@@ -103,7 +103,7 @@ fn check_may_change(caller: &Caller, name: &str, template: Option<&Template>) ->
     }
     let message =
         format!("host names need an administrator, unless the template {name:?} has \"hosts\": true");
-    Err(Failure::new(ApiErrorKind::Forbidden, message))
+    Err(Failure::forbidden(message))
 }
 
 fn sees(caller: &Caller, host: &HostRecord) -> bool {
@@ -146,7 +146,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
             }
         }
         let sealed = last.map(|host| seal_position(&secret, &host)).transpose();
-        let sealed = sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        let sealed = sealed.map_err(Failure::internal)?;
         Ok(HostPage { hosts, next_cursor: sealed.as_deref().map(encode_cursor) })
     });
     Ok(Json(page.await?))

@@ -5,7 +5,6 @@
 
 use crate::error::{Failure, shortened};
 use crate::http::operation::schemas_of;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DockerExecutable, ProcessExecutable};
 use holdfast_api::message::hide_arguments;
 use holdfast_api::templates::TemplateConfig;
@@ -102,7 +101,7 @@ fn check_fields<'a>(
     if sentences.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(ApiErrorKind::InvalidRequest, sentences.join(". ")))
+    Err(Failure::bad_request(sentences.join(". ")))
 }
 
 /// Explains why the object at `pointer` cannot have the field `name`.

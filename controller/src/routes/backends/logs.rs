@@ -17,7 +17,7 @@ use crate::limits::client_limits::{Client, ClientSlot};
 use axum::body::Body;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use holdfast_api::ApiErrorKind;
@@ -304,5 +304,5 @@ fn no_answer(drone: &DroneRecord) -> Failure {
         "that drone is not connected or does not respond; see `holdfast drones list`"
     };
     let message = format!("the output is on {}, and {why}", drone.name);
-    Failure { status: Some(StatusCode::SERVICE_UNAVAILABLE), ..Failure::new(ApiErrorKind::NoLeader, message) }
+    Failure::new(ApiErrorKind::NoLeader, message)
 }

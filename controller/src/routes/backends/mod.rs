@@ -25,7 +25,7 @@ use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIM
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
 use holdfast_api::schemas::{Namespace, TemplateName, matching, of_type, text};
 use holdfast_api::templates::StartedFrom;
-use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
+use holdfast_api::{BackendState, TerminationKind, TerminationReason};
 use holdfast_state::backends::{BackendReads, BackendRecord, BackendRows, DroneReads, DroneRecord};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
@@ -252,7 +252,7 @@ async fn list(
         let cursor = cursor.map(unseal).transpose()?;
         let (rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
         let sealed = next.map(|id| seal_position(secret, &id)).transpose();
-        (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
+        (rows, sealed.map_err(Failure::internal)?)
     };
     // If the full id was given, fetch the backend's resource usage from its drone's controller.
     if let [(id, backend)] = rows.as_slice()

@@ -16,7 +16,6 @@ use crate::limits::open_requests::Slots;
 use crate::reporting::certificates::CertificateVerdict;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
@@ -99,8 +98,7 @@ impl IntoResponse for Scrape {
             Ok(()) => {
                 ([(axum::http::header::CONTENT_TYPE, prometheus_text::CONTENT_TYPE)], text).into_response()
             }
-            Err(error) => Failure::new(ApiErrorKind::Other, format!("the metrics can't be written: {error}"))
-                .into_response(),
+            Err(error) => Failure::internal(format!("the metrics can't be written: {error}")).into_response(),
         }
     }
 }

@@ -282,10 +282,10 @@ fn not_the_leader(status: &ReplicaStatus) -> Failure {
     let this = format!("member {} is not the leader, so it has nothing to hand over", status.id);
     match &status.leader {
         Some(LeaderInfo { url: Some(url), .. }) => {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("{this}; ask the leader, {url}"))
+            Failure::bad_request(format!("{this}; ask the leader, {url}"))
         }
         Some(LeaderInfo { id, url: None }) => {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("{this}; ask the leader, member {id}"))
+            Failure::bad_request(format!("{this}; ask the leader, member {id}"))
         }
         // The request is valid, and may succeed once there is a leader.
         None => Failure::new(ApiErrorKind::NoLeader, format!("{this}; no leader is known now")),

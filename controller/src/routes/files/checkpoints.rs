@@ -94,7 +94,7 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
 /// Saves the key's files, and transfers them to `template`, or to no template if that is empty.
 async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> Result<FilesInfo, Failure> {
     if !is_admin(caller) {
-        return Err(Failure::new(ApiErrorKind::Forbidden, "give_to needs an admin token"));
+        return Err(Failure::forbidden("give_to needs an admin token"));
     }
     let template = Some(template).filter(|name| !name.is_empty());
     template.iter().try_for_each(|name| check_name("give_to", name))?;

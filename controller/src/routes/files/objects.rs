@@ -16,9 +16,9 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::OptionFuture;
+use holdfast_api::AccessRole;
 use holdfast_api::files_record::{CLUSTER_STORE, CODE_NAMESPACE, SaveId, code_key};
 use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
-use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_copies::{
     OBJECT_BYTES_MAX, ReplicaError, SMALL_BYTES_MAX, folder_of, is_bulk_read, is_valid_name,
 };
@@ -264,7 +264,7 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
     if is_ordered && record.has_content() && record.checkpoints.saves.is_empty() {
         return Ok(());
     }
-    Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can change a template's code"))
+    Err(Failure::forbidden("only an administrator can change a template's code"))
 }
 
 /// Authorises a write to the built-in store. A drone may claim the store for epoch 1, write once the cluster
@@ -297,7 +297,7 @@ async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) ->
     if !(is_admin || (is_ours && epoch == 1)) || (is_owned && !is_ours) {
         let why =
             "only an administrator can claim a later epoch, and only for this cluster once it owns the store";
-        return Err(Failure::new(ApiErrorKind::Forbidden, why));
+        return Err(Failure::forbidden(why));
     }
     let voters = view.copies()?.voters;
     match voters.sets.iter().flatten().find(|member| !voters.directories.contains_key(member)) {

@@ -10,10 +10,10 @@ use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::responses::{Updated, update};
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
 use holdfast_api::schemas::{Name, Namespace};
-use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::entry::Refusal;
 use holdfast_state::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand, SettingsReads};
 use holdfast_state::log::Command;
@@ -92,7 +92,7 @@ async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated
         let listed = listed(&view, &key.namespace, templates)?;
         if let Some(other) = changes.keys().find(|variable| !listed.contains(variable)) {
             let message = format!("no template of this access token has {other} in its key_env");
-            return Err(Failure::new(ApiErrorKind::Forbidden, message));
+            return Err(Failure::forbidden(message));
         }
     }
     let command = KeySettingsCommand::ChangeEnv { namespace: key.namespace, name: key.name, changes };

@@ -146,7 +146,7 @@ async fn start_once(app: &App, drone: &DroneRecord, start: ExecQuery) -> Option<
 }
 
 fn unexpected_reply() -> Failure {
-    Failure::new(ApiErrorKind::Other, "the drone's response does not fit the request")
+    Failure::internal("the drone's response does not fit the request")
 }
 
 /// Waits until the backend is recorded as ready. Before that, a command's writes could be rolled back.
@@ -187,7 +187,7 @@ async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<J
     {
         let why = "a tenant cannot run commands in a backend whose template has `env`, `key_env` or code, because a \
                    command could read those; use a token without --namespace, or a template without them";
-        return Err(Failure::new(ApiErrorKind::Forbidden, why));
+        return Err(Failure::forbidden(why));
     }
     let backend = wait_until_ready(&app, id).await?;
     let started = ExecStarted { backend: id.to_owned(), id: ids::secret() };
@@ -248,8 +248,7 @@ async fn output(
     let query = ExecQuery { bulk: accepts_bulk, ..query_about(path, ExecAction::Output(after)) };
     match pass_on(&app, &caller, query).await? {
         ExecReply::Output(output) if accepts_bulk => {
-            let body =
-                bulk::encode(output).map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+            let body = bulk::encode(output).map_err(Failure::internal)?;
             Ok(([(CONTENT_TYPE, bulk::MEDIA_TYPE)], body).into_response())
         }
         ExecReply::Output(output) => Ok(Json(output).into_response()),

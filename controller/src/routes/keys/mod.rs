@@ -222,8 +222,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
             .collect::<Result<Vec<_>, _>>()?;
         let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
         if let (Some(secret), Some(next)) = (&secret, &mut next) {
-            *next = seal_position(secret, next)
-                .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+            *next = seal_position(secret, next).map_err(Failure::internal)?;
         }
         Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
     });

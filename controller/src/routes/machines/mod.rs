@@ -31,8 +31,7 @@ const NO_AUTHORITY: &str =
 /// Returns the digest of the join token or machine token that authenticated the request.
 fn digest_of(caller: &Caller) -> Result<String, Failure> {
     let digest = caller.machine.as_ref().map(|machine| machine.digest.clone());
-    digest
-        .ok_or_else(|| Failure::new(ApiErrorKind::Forbidden, "machines need controllers with --auth tokens"))
+    digest.ok_or_else(|| Failure::forbidden("machines need controllers with --auth tokens"))
 }
 
 async fn authority(app: &App) -> Result<AuthorityDir, Failure> {

@@ -12,7 +12,6 @@ use crate::http::responses::Updated;
 use crate::routes::drones;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::backend::message;
 use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machine::MachineRole;
@@ -91,10 +90,7 @@ async fn own(app: &App, caller: &Caller) -> Result<(ReadPoint, MachineRecord), F
 }
 
 fn lacks(role: MachineRole) -> Failure {
-    Failure::new(
-        ApiErrorKind::Forbidden,
-        format!("this machine has not joined with the role {}", role.as_str()),
-    )
+    Failure::forbidden(format!("this machine has not joined with the role {}", role.as_str()))
 }
 
 async fn status(State(app): State<App>, caller: Caller) -> Result<Json<MachineStatus>, Failure> {
@@ -152,7 +148,7 @@ async fn drain(State(app): State<App>, caller: Caller, write: Write) -> Updated 
     let (_, machine) = own(&app, &caller).await?;
     let drone = machine.drone().ok_or_else(|| lacks(MachineRole::Drone))?;
     if write.optional_json::<DrainRequest>()?.undo {
-        return Err(Failure::new(ApiErrorKind::Forbidden, "only an administrator can undo a drain"));
+        return Err(Failure::forbidden("only an administrator can undo a drain"));
     }
     // Ignore the Idempotency-Key, so that a machine cannot use up a key that an administrator needs.
     let write = Write { idempotency: None, ..write };

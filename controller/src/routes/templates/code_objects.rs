@@ -17,7 +17,6 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
 use axum::response::{IntoResponse, Response};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::code::{CODE_OBJECT_BYTES_MAX, CODE_OBJECT_PATH, code_key};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::names::check_name;
@@ -81,7 +80,7 @@ async fn readable_store(app: &App, caller: &Caller, name: &str) -> Result<String
     // Check the caller here, since a `--forward-auth` service may allow every GET below `/templates`.
     if caller.hides_secrets {
         let why = "only those who may read a template's secrets can read its code";
-        return Err(Failure::new(ApiErrorKind::Forbidden, why));
+        return Err(Failure::forbidden(why));
     }
     let record = app.read(Consistency::Linearizable).await?.view.files(&code_key(name))?;
     Ok(record.ok_or_else(|| Failure::not_found("the template has no code"))?.store)
