@@ -23,7 +23,7 @@
 //! - `http` authorises and parses requests, and `app` holds the shared state.
 //! - `drones` (with placement), `fleet`, `addresses` and `reach` track drones, proxies and machines.
 //! - `proposals` writes to the log. `wakeups` and `key_feed` announce applied changes.
-//! - `settings`, `server`, `limits`, `reporting`, `error` and `secrets` are used throughout.
+//! - `settings`, `server`, `limits`, `reporting`, `error`, `blocking` and `secrets` are used throughout.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -37,6 +37,7 @@
 mod acme;
 mod addresses;
 mod app;
+mod blocking;
 mod certificates;
 mod code;
 mod connect;

@@ -1,10 +1,10 @@
 //! Polls the cluster's addresses once for all of this controller's drones, while any is subscribed.
 
 use super::directory::AddressDirectory;
+use crate::blocking::read_state;
 use crate::wakeups::{Topic, Wakeups};
 use holdfast_api::drone::{ClusterAddresses, MessageToDrone};
 use holdfast_raft_store::{ReadPoint, Store};
-use holdfast_tables::StateError;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -42,7 +42,8 @@ impl AddressFeed {
                 self.latest.send_replace(None);
                 self.subscribed.notified().await;
             }
-            match read(store.local()).await {
+            let ReadPoint { view, now_ms, .. } = store.local();
+            match read_state(move || AddressDirectory::read(&view, now_ms)).await.map(Some) {
                 Ok(read) if *self.latest.borrow() == read => {}
                 Ok(read) => drop(self.latest.send_replace(read)),
                 Err(error) => tracing::warn!(%error, "the addresses of the cluster cannot be read"),
@@ -50,11 +51,6 @@ impl AddressFeed {
             let _ = tokio::time::timeout(INTERVAL, recorded.changed()).await;
         }
     }
-}
-
-async fn read(ReadPoint { view, now_ms, .. }: ReadPoint) -> Result<Latest, StateError> {
-    let read = tokio::task::spawn_blocking(move || AddressDirectory::read(&view, now_ms)).await;
-    read.map_err(|error| StateError::Read(error.to_string()))?.map(Some)
 }
 
 impl AddressSubscription {

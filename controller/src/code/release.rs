@@ -3,6 +3,7 @@
 
 use super::propose;
 use crate::app::App;
+use crate::blocking::read_state;
 use crate::error::Failure;
 use crate::files::jobs::StoreDrones;
 use crate::files::status::store_drones;
@@ -29,8 +30,7 @@ struct UnneededCode {
 pub async fn release_code(app: App) {
     while app.until_leader().await {
         let local = app.store.local();
-        let found = tokio::task::spawn_blocking(move || find_unneeded(&local)).await;
-        match found.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
+        match read_state(move || find_unneeded(&local)).await {
             Ok((unneeded, drones)) => {
                 for code in unneeded {
                     if let Err(Failure { message: error, .. }) = release(&app, &code, &drones).await {

@@ -4,6 +4,7 @@
 use super::confirmed;
 use super::status::{awaited_drones, held_by};
 use crate::app::{App, Consistency};
+use crate::blocking::read_state;
 use crate::error::Failure;
 use holdfast_api::backend::message;
 use holdfast_api::files_record::{
@@ -300,11 +301,11 @@ impl QueryingDrone {
     ) -> Result<T, FilesFailure> {
         let permit = SCANS.acquire().await;
         let caller = self.clone();
-        let scanned = tokio::task::spawn_blocking(move || {
+        let scanned = read_state(move || {
             let _permit = permit;
             read(&caller, &caller.app.store.local())
         });
-        scanned.await.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))).map_err(failed)
+        scanned.await.map_err(failed)
     }
 
     fn unsaved(&self, point: &ReadPoint) -> Result<Vec<KeyFiles>, StateError> {

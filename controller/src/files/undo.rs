@@ -5,6 +5,7 @@ use super::jobs::StoreDrones;
 use super::replace::invalidate_working_copy;
 use super::status::store_drones;
 use crate::app::App;
+use crate::blocking::read_state;
 use crate::error::Failure;
 use futures::future::join_all;
 use holdfast_api::files_socket::FilesJob;
@@ -27,8 +28,7 @@ pub async fn undo_trials(app: App) {
     while app.until_leader().await {
         let local = app.store.local();
         let start = std::mem::take(&mut next_row);
-        let due = tokio::task::spawn_blocking(move || read_due(&local, &start)).await;
-        match due.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))) {
+        match read_state(move || read_due(&local, &start)).await {
             Ok((undos, drones, next)) => {
                 next_row = next;
                 join_all(undos.iter().map(|undo| attempt(&app, undo, &drones))).await;

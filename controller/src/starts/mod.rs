@@ -8,6 +8,7 @@ mod namespace_turns;
 pub mod unsaved_alarms;
 
 use crate::app::App;
+use crate::blocking::read_state;
 use crate::drones::kept_files::KeptFiles;
 use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
@@ -325,11 +326,11 @@ async fn start_pass(app: &App, mut carried: StartLoop) -> Result<StartLoop, Stat
     }
     let drones = app.drone_list().await?;
     let closed = app.closed_sessions.clone();
-    let due = tokio::task::spawn_blocking(move || {
+    let due = read_state(move || {
         let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| closed.contains(id) };
         due_starts(&local.view, &drones, &presence, &mut carried, &mut rand::rng()).map(|due| (due, carried))
     });
-    let (due, carried) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
+    let (due, carried) = due.await?;
     // Ignore failures, since a key that was not started stays due.
     join_all(due.into_iter().map(|due| propose(app, due.command(Starter::Leader)))).await;
     Ok(carried)

@@ -3,6 +3,7 @@
 //! The loop only proposes, and `apply` checks again whether the files count as lost.
 
 use crate::app::App;
+use crate::blocking::read_state;
 use crate::drones::relayed_jobs::RelayedJob;
 use futures::StreamExt;
 use holdfast_api::KeyConfig;
@@ -81,8 +82,12 @@ pub async fn keep_settling(app: App) {
     let mut cursor = Vec::new();
     let saving = Saving::default();
     while app.until_leader().await {
-        match scan(&app, &mut cursor).await {
-            Ok(found) => {
+        let local = app.store.local();
+        let mut next = std::mem::take(&mut cursor);
+        let scan = move || settlements(&local.view, local.now_ms, &mut next).map(|found| (found, next));
+        match read_state(scan).await {
+            Ok((found, next)) => {
+                cursor = next;
                 let (saves, at_once): (Vec<_>, Vec<_>) = found.into_iter().partition(|it| it.save.is_some());
                 saves.into_iter().for_each(|settlement| begin_save(&app, &saving, settlement));
                 let proposals = futures::stream::iter(at_once);
@@ -92,17 +97,6 @@ pub async fn keep_settling(app: App) {
         }
         tokio::time::sleep(SETTLE_PAUSE).await;
     }
-}
-
-async fn scan(app: &App, cursor: &mut Vec<u8>) -> Result<Vec<Settlement>, StateError> {
-    let local = app.store.local();
-    let mut next = std::mem::take(cursor);
-    let scanned = tokio::task::spawn_blocking(move || {
-        settlements(&local.view, local.now_ms, &mut next).map(|found| (found, next))
-    });
-    let (found, next) = scanned.await.map_err(|error| StateError::Read(error.to_string()))??;
-    *cursor = next;
-    Ok(found)
 }
 
 async fn propose(app: &App, settlement: Settlement) {

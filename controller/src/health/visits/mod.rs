@@ -9,6 +9,7 @@ mod rules;
 pub use rules::judge;
 
 use crate::app::App;
+use crate::blocking::read_state;
 use crate::fleet::failed_visits::{self, FailedVisits};
 use crate::health::certificates::own_proxies;
 use crate::reach::PathTest;
@@ -18,7 +19,6 @@ use holdfast_api::delivery::BlockedPath;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ async fn read_evidence(app: &App) -> Option<VisitEvidence> {
         return None;
     }
     let point = app.store.local();
-    spawn_blocking(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()?.ok()
+    read_state(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()
 }
 
 /// Keeps testing suspect proxy-to-drone paths. Reports one after two failures, as a drone may be restarting.
