@@ -34,11 +34,13 @@ use holdfast_client::ClientTls;
 use holdfast_copies::BuiltInStore;
 use holdfast_raft_store::{Answer, PAUSE_MS_MIN, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::prefetch_dns;
+use holdfast_state::backends::{BackendReads, BackendRecord};
 use holdfast_state::entry::Idempotency;
 use holdfast_state::log::Command;
 use holdfast_tables::{ClusterRecord, StateError};
 use parking_lot::Mutex;
 use reqwest::redirect::Policy;
+use serde::de::DeserializeOwned;
 use std::borrow::Cow;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -63,6 +65,11 @@ const HISTORY_READERS_MAX: usize = 16;
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// Timeout of a linearizable read, after which it fails with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a task waits for this replica to apply an entry that the leader has committed.
+pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout of a query relayed to another member. It is long, since a timeout may close a connection that
+/// saves use.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total timeout of a TCP connect to another controller, across all its addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the DNS cache is refreshed for the URLs of other members and of `--forward-auth`.
@@ -340,6 +347,31 @@ impl App {
 
     pub async fn drone_list(&self) -> Result<Arc<DroneList>, StateError> {
         self.drones.get(|| TimedView::of(self.store.local())).await
+    }
+
+    /// Reads backend `id` from the local state, or linearizably if this replica does not know it yet.
+    pub async fn backend(&self, id: &str) -> Result<BackendRecord, Failure> {
+        let mut backend = self.store.local().view.backend(id)?;
+        if backend.is_none() {
+            backend = self.read(Consistency::Linearizable).await?.view.backend(id)?;
+        }
+        backend.ok_or_else(|| Failure::unknown_backend(id))
+    }
+
+    /// Relays `query` to `member`, and parses its JSON response. Returns `None` if none arrives `within` the
+    /// limit.
+    pub async fn ask_member<T: DeserializeOwned>(
+        &self,
+        member: u64,
+        query: Vec<u8>,
+        within: Duration,
+    ) -> Option<T> {
+        let response = tokio::time::timeout(within, self.store.relay(member, query, RELAY_TIMEOUT)).await;
+        serde_json::from_slice(&response.ok()??).ok()
+    }
+
+    pub fn leader_id(&self) -> Option<u64> {
+        self.store.leader().borrow().as_ref().map(|leader| leader.id)
     }
 
     /// Waits until this controller leads. Returns false if its store has closed.

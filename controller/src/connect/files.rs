@@ -1,7 +1,7 @@
 //! The steps of a connect that are specific to a key with files.
 
 use super::Plan;
-use crate::app::App;
+use crate::app::{APPLY_DEADLINE, App};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep_until};
 
 /// How often a waiting connect checks if the drone with the key's files is lost. No log entry signals that.
 const POLL: Duration = Duration::from_millis(100);
-const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Waits until the key's files, which are briefly unavailable, may be available again, or until `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {

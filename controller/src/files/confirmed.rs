@@ -1,6 +1,6 @@
 //! Proposes commands about files. A new save in the built-in store first needs the replicas' confirmations.
 
-use crate::app::App;
+use crate::app::{APPLY_DEADLINE, App};
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{CLUSTER_STORE, SaveId, Verdict, code_key};
@@ -10,11 +10,9 @@ use holdfast_state::files::{
     CheckpointAction, CodeAction, CopyReads, FilesAction, FilesCommand, ReplicasCommand,
 };
 use holdfast_state::log::Command;
-use std::time::Duration;
 
 /// Maximum attempts to have the voters confirm a save. An attempt fails if they or their disks change.
 const ATTEMPTS_MAX: usize = 3;
-const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Proposes `command` once the replicas confirm that they hold the save that it names, if any. Fails with
 /// `NotFound` if no replica has the whole save.

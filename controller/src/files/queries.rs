@@ -3,7 +3,7 @@
 
 use super::confirmed;
 use super::status::{awaited_drones, held_by};
-use crate::app::{App, Consistency};
+use crate::app::{APPLY_DEADLINE, App, Consistency};
 use crate::blocking::read_state;
 use crate::error::Failure;
 use holdfast_api::backend::message;
@@ -29,7 +29,6 @@ use tokio::time::timeout;
 
 /// Most keys read for a reply. The reply samples them at random, so failing keys cannot starve the others.
 const CHOICE_MAX: usize = 4096;
-const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a small save waits for the replicas, while it holds one of the session's query slots.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
 /// Limits the concurrent state scans of all drones' queries.

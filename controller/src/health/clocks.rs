@@ -42,7 +42,7 @@ pub async fn measure_leader(app: App) {
     let mut drift = LeaderDrift::default();
     loop {
         sleep(INTERVAL).await;
-        let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
+        let leader = app.leader_id();
         app.failed_visits.lock().leader_clock.take_if(|rate| Some(rate.leader) != leader);
         let Some(leader) = leader.filter(|id| *id != follower) else { continue };
         let asked = Instant::now();

@@ -7,7 +7,6 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_state::access::AccessReads;
-use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{Template, TemplateReads};
 use std::sync::Arc;
@@ -179,11 +178,7 @@ impl Caller {
         if self.namespace().is_none() && self.templates().is_none() {
             return Ok(());
         }
-        let mut backend = app.store.local().view.backend(id)?;
-        if backend.is_none() {
-            backend = app.read(Consistency::Linearizable).await?.view.backend(id)?;
-        }
-        let backend = backend.ok_or_else(|| Failure::unknown_backend(id))?;
+        let backend = app.backend(id).await?;
         self.check_namespace(&backend.key.namespace)?;
         self.check_template(backend.template_name())
     }

@@ -1,9 +1,9 @@
 //! Serves a drone's queries about alarms concurrently. A drone can query only for its own backends.
 
 use super::drone::Drone;
-use crate::app::{App, Consistency};
+use crate::app::{APPLY_DEADLINE, App, Consistency};
 use crate::error::Failure;
-use crate::starts::alarms::{APPLY_DEADLINE, describe, resolve};
+use crate::starts::alarms::{describe, resolve};
 use crate::wakeups::Topic;
 use crate::websocket::End;
 use futures::FutureExt;

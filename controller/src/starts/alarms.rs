@@ -1,6 +1,6 @@
 //! Alarm helpers shared by the routes, the drones' sessions and the leader's loop.
 
-use crate::app::App;
+use crate::app::{APPLY_DEADLINE, App};
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
@@ -9,11 +9,9 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View};
-use std::time::Duration;
 
 /// Maximum skew between a follower's and the leader's wall clocks. The leader's is known only to within 1 s.
 const SKEW_MS_MAX: u64 = 2_000;
-pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
     let due = alarm.rung_index.is_some();
@@ -42,7 +40,7 @@ pub fn shown_alarm<R: ReadState>(
 pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
     let own = WallTime::now();
     let at_ms = time.resolve(own.wall_ms())?;
-    let leads = app.store.leader().borrow().as_ref().is_some_and(|leader| leader.id == app.store.id());
+    let leads = app.leader_id() == Some(app.store.id());
     let leaders = point.view.wall_clock()?.leaders_time(ClusterTime::from_ms(point.now_ms));
     let skew_ms = leaders.map_or(0, |leaders| leaders.ms_since(own).max(own.ms_since(leaders)));
     if time.in_seconds.is_some() && !leads && skew_ms > SKEW_MS_MAX {

@@ -19,25 +19,19 @@ use holdfast_api::delivery::BlockedPath;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Between checks of proxies' reports, sleep this multiple of the last check's time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Timeout for asking another member. It is long, since a timeout may close a connection used by saves.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Collects the reports of undelivered requests from this controller, and from `others` within `deadline`.
 pub async fn gather(app: &App, others: &[u64], deadline: Duration) -> Vec<FailedVisits> {
-    let fetched = join_all(others.iter().map(|member| fetch(app, *member, deadline))).await;
+    let ask = |member| app.ask_member(member, failed_visits::REQUEST.to_vec(), deadline);
+    let fetched: Vec<Option<FailedVisits>> = join_all(others.iter().copied().map(ask)).await;
     let own = app.failed_visits.lock().clone();
     fetched.into_iter().flatten().chain([own]).collect()
-}
-
-async fn fetch(app: &App, member: u64, deadline: Duration) -> Option<FailedVisits> {
-    let response = timeout(deadline, app.store.relay(member, failed_visits::REQUEST.to_vec(), RELAY_TIMEOUT));
-    serde_json::from_slice(&response.await.ok()??).ok()
 }
 
 /// Periodically evaluates the proxies' reports, and stores the result in `app.failed_visits`.

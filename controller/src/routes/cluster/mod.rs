@@ -138,9 +138,8 @@ async fn cluster(
     match query.text("from")? {
         None => {}
         Some("leader") => {
-            let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
             let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader is responding");
-            let leader = leader.ok_or_else(no_answer)?;
+            let leader = app.leader_id().ok_or_else(no_answer)?;
             if leader != app.store.id() && !was_forwarded(&headers) {
                 let response = forward(&app, leader, &uri, &headers, LEADER_TIMEOUT).await;
                 return response.ok().flatten().ok_or_else(no_answer);

@@ -200,11 +200,7 @@ async fn pass_on(app: &App, caller: &Caller, query: ExecQuery) -> Result<ExecRep
     backend_in_path(&query.backend)?;
     check_text("id", &query.id, ID_BYTES_MAX)?;
     let _slot = app.open.waiting_connects.take()?;
-    let mut backend = app.store.local().view.backend(&query.backend)?;
-    if backend.is_none() {
-        backend = app.read(Consistency::Linearizable).await?.view.backend(&query.backend)?;
-    }
-    let backend = backend.ok_or_else(|| Failure::unknown_backend(&query.backend))?;
+    let backend = app.backend(&query.backend).await?;
     caller.check_namespace(&backend.key.namespace)?;
     ask_drone(app, caller, &backend, query).await
 }

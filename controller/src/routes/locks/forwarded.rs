@@ -85,7 +85,7 @@ pub async fn wait_at_leader(
     wait: LockWait,
 ) -> Result<ClaimAnswer, Failure> {
     loop {
-        let leader = leader_id(app);
+        let leader = app.leader_id();
         let follows = leader.filter(|&id| id != app.store.id());
         if let Some(id) = follows
             && !wait.is_over()
@@ -110,10 +110,6 @@ pub async fn wait_at_leader(
             return Ok(claimed);
         }
     }
-}
-
-pub fn leader_id(app: &App) -> Option<u64> {
-    app.store.leader().borrow().as_ref().map(|leader| leader.id)
 }
 
 async fn until_replaced(app: &App, leader: Option<u64>) {

@@ -24,13 +24,10 @@ use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::time::WallTime;
 use holdfast_keys::{KEY_EVENTS_KEPT_DEFAULT, KeyEventReads};
 use std::time::Duration;
-use tokio::time::timeout;
 use utoipa::PartialSchema;
 
 const HOLDERS_MAX: usize = 10;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for asking another member. It is long, since a timeout may close a connection used by saves.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn route() -> Route {
     Operation::get("/ctrl/key/holders", "getLockHolders", "Get a lock's last holders, and count its waiters")
@@ -77,9 +74,7 @@ async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();
     let others = app.store.status().members.into_iter().filter(|member| member.id != app.store.id());
-    let asked = others
-        .map(|member| timeout(COUNT_TIMEOUT, app.store.relay(member.id, message.clone(), RELAY_TIMEOUT)));
-    let responses = join_all(asked).await.into_iter().filter_map(|response| response.ok()?);
-    let counts = responses.filter_map(|response| serde_json::from_slice(&response).ok());
+    let asked = others.map(|member| app.ask_member::<u64>(member.id, message.clone(), COUNT_TIMEOUT));
+    let counts = join_all(asked).await.into_iter().flatten();
     counts.fold(app.turns.count(&key.namespace, &key.name), u64::saturating_add)
 }

@@ -21,7 +21,7 @@ use attempt::{ClaimAnswer, claim_id, claim_proposal};
 use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
-use forwarded::{leader_id, wait_at_leader};
+use forwarded::wait_at_leader;
 use holdfast_api::http::{CLAIM_HEADER, MANAGED_HEADER};
 use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use holdfast_api::lock::{
@@ -206,7 +206,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 /// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
     // On a follower, which may not have applied the lock's last release, a call that cannot queue must try.
-    let is_unsure = !may_queue && leader_id(app) != Some(app.store.id());
+    let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
     is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
 }
 
