@@ -5,15 +5,11 @@ use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::caller::Caller;
 use holdfast_api::files_record::{FilesRecord, Verdict};
-use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::entry::Outcome;
 use holdfast_state::files::{CheckpointAction, FileReads, FilesAction, FilesCommand};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, View};
-
-pub fn is_admin(caller: &Caller) -> bool {
-    caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
-}
 
 /// Refuses a non-admin caller unless it may use `template` and the current version allows checkpoints.
 pub fn check_template<R: ReadState>(
@@ -22,7 +18,7 @@ pub fn check_template<R: ReadState>(
     key: &KeyConfig,
     template: Option<&str>,
 ) -> Result<(), Failure> {
-    if is_admin(caller) {
+    if caller.is_admin() {
         return Ok(());
     }
     caller.check_namespace(&key.namespace)?;
@@ -37,7 +33,7 @@ pub fn check_template<R: ReadState>(
 
 /// Runs [`check_template`] on the template that last used the key's files, so the caller cannot pick one.
 pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
-    if is_admin(caller) {
+    if caller.is_admin() {
         return Ok(());
     }
     let view = app.read(Consistency::Linearizable).await?.view;

@@ -88,6 +88,16 @@ impl Caller {
         self.token().map(|token| token.digest.as_str())
     }
 
+    /// Returns true for an administrator's token, and if this controller checks no access tokens.
+    pub fn is_admin(&self) -> bool {
+        self.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
+    }
+
+    /// Returns true if the caller's token is restricted to a namespace or to templates.
+    pub fn is_restricted(&self) -> bool {
+        self.namespace().is_some() || self.templates().is_some()
+    }
+
     pub fn is_for_locks(&self) -> bool {
         self.token().is_some_and(|token| token.grant.role == AccessRole::Lock)
     }
@@ -175,7 +185,7 @@ impl Caller {
     /// Checks that a restricted caller may access backend `id`. An unknown id is refused too, since it could
     /// be created in any namespace before the request takes effect.
     pub async fn check_backend(&self, app: &App, id: &str) -> Result<(), Failure> {
-        if self.namespace().is_none() && self.templates().is_none() {
+        if !self.is_restricted() {
             return Ok(());
         }
         let backend = app.backend(id).await?;

@@ -13,13 +13,13 @@ use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::settings::key_hosts;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::host_name;
 use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::{HostName, Namespace};
-use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::hosts::{HostReads, HostRecord};
@@ -97,8 +97,7 @@ fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a Strin
 }
 
 fn check_may_change(caller: &Caller, name: &str, template: Option<&Template>) -> Result<(), Failure> {
-    let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
-    if is_admin || template.is_some_and(|template| template.allows_hosts) {
+    if caller.is_admin() || template.is_some_and(|template| template.allows_hosts) {
         return Ok(());
     }
     let message =
@@ -126,7 +125,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let certificates = CertificateReader::new(&point.view, point.now_ms)?;
-        let is_filtered = namespace.is_some() || caller.namespace().is_some() || caller.templates().is_some();
+        let is_filtered = namespace.is_some() || caller.is_restricted();
         let wanted = if is_filtered { ROWS_READ_MAX } else { limit };
         let rows = point.view.hosts(&after, wanted)?;
         let mut last = if rows.len() == wanted { rows.last().map(|(host, _)| host.clone()) } else { None };

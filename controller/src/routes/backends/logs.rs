@@ -27,7 +27,7 @@ use holdfast_api::output::{TAIL_MAX, TextSource};
 use holdfast_api::schemas::{integer, of_type};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::access::RevocationReads;
-use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRecord};
 use holdfast_state::files::FileReads;
 use serde::de::DeserializeOwned;
 use std::io;
@@ -90,10 +90,7 @@ async fn logs(
     let id = backend_in_path(&id)?;
     let tail = tail_in_query(&query)?;
     let follow = query.flag("follow")?;
-    let point = reader.app.read(Consistency::Linearizable).await?;
-    let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
-    reader.caller.check_namespace(&backend.key.namespace)?;
-    reader.caller.check_template(backend.template_name())?;
+    let (point, backend) = reader.backend(id).await?;
     if !backend.owns_output() {
         return Err(Failure::not_found(format!("{id} has no output: it has not started")));
     }
@@ -134,6 +131,15 @@ impl FromRequestParts<App> for DroneReader {
 }
 
 impl DroneReader {
+    /// Reads backend `id` linearizably, and checks that the caller may see it.
+    pub async fn backend(&self, id: &str) -> Result<(ReadPoint, BackendRecord), Failure> {
+        let point = self.app.read(Consistency::Linearizable).await?;
+        let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
+        self.caller.check_namespace(&backend.key.namespace)?;
+        self.caller.check_template(backend.template_name())?;
+        Ok((point, backend))
+    }
+
     /// Returns the other controller that has the drone's session, unless the request was already forwarded.
     pub fn member_to_ask(&self, drone: &DroneRecord) -> Option<u64> {
         let member = drone.session.controller;

@@ -1,7 +1,6 @@
 //! Routes that ask a backend's drone for its last health probe, or for the files that slow its saves.
 
 use super::logs::DroneReader;
-use crate::app::Consistency;
 use crate::error::Failure;
 use crate::http::args::{PathArgs, backend_in_path};
 use crate::http::endpoints::Users;
@@ -9,7 +8,7 @@ use crate::http::operation::{Operation, Route};
 use axum::Json;
 use holdfast_api::output::{LastProbe, SlowFiles, TextSource};
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_state::backends::{BackendReads, DroneReads};
+use holdfast_state::backends::DroneReads;
 use serde::de::DeserializeOwned;
 
 pub fn routes() -> Vec<Route> {
@@ -45,10 +44,7 @@ async fn read_line<T: Default + DeserializeOwned>(
     source: impl FnOnce(KeyConfig) -> TextSource,
     response: impl FnOnce(Option<String>) -> T,
 ) -> Result<Json<T>, Failure> {
-    let point = reader.app.read(Consistency::Linearizable).await?;
-    let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
-    reader.caller.check_namespace(&backend.key.namespace)?;
-    reader.caller.check_template(backend.template_name())?;
+    let (point, backend) = reader.backend(id).await?;
     let is_running =
         backend.last_address().is_some() && backend.state().status() != BackendStatus::Terminated;
     let drone = match point.view.drone(backend.drone.id)? {

@@ -60,7 +60,7 @@ async fn health(State(app): State<App>, caller: Caller, headers: HeaderMap) -> R
     let (members, point) = judge_members(&app, own, others, point);
     let pauses = writes::history(&write_pauses(&app)?, WallTime::now());
     let may_list = caller.token().is_none_or(|token| Users::ReadersOfAll.include(&token.grant));
-    let sees_all = may_list && caller.namespace().is_none() && caller.templates().is_none();
+    let sees_all = may_list && !caller.is_restricted();
     let files = if point.is_some() { files.map(|status| copies::judge(&status, sees_all)) } else { None };
     let fleet = if sees_all {
         judge_fleet(&app, point, &reached, FLEET_DEADLINE).await.map(|(health, _)| health)

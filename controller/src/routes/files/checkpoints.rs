@@ -3,7 +3,7 @@
 use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, run_detached, save_now};
 use crate::app::App;
 use crate::error::Failure;
-use crate::files::checkpoints::{check_access, check_template, is_admin, propose, record_of};
+use crate::files::checkpoints::{check_access, check_template, propose, record_of};
 use crate::files::choice::{SaveChoice, no_such_name};
 use crate::files::fork::{Fork, empty_target};
 use crate::files::jobs::StoreDrones;
@@ -93,7 +93,7 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
 
 /// Saves the key's files, and transfers them to `template`, or to no template if that is empty.
 async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> Result<FilesInfo, Failure> {
-    if !is_admin(caller) {
+    if !caller.is_admin() {
         return Err(Failure::forbidden("give_to needs an admin token"));
     }
     let template = Some(template).filter(|name| !name.is_empty());

@@ -16,7 +16,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::OptionFuture;
-use holdfast_api::AccessRole;
 use holdfast_api::files_record::{CLUSTER_STORE, CODE_NAMESPACE, SaveId, code_key};
 use holdfast_api::schemas::{Name, Namespace, integer, of_type, text, words};
 use holdfast_copies::{
@@ -270,7 +269,7 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
 /// Authorises a write to the built-in store. A drone may claim the store for epoch 1, write once the cluster
 /// owns it, and upload saves after a restore. Administrators may also write for a take-over or move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
-    let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
+    let is_admin = caller.is_admin();
     if let Folder::Key { namespace, name: template } = folder
         && namespace == CODE_NAMESPACE
         && !is_admin
