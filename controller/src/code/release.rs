@@ -7,6 +7,7 @@ use crate::blocking::read_state;
 use crate::error::Failure;
 use crate::files::jobs::StoreDrones;
 use crate::files::status::store_drones;
+use crate::http::prefix_search::row_range;
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_raft_store::ReadPoint;
@@ -46,12 +47,10 @@ pub async fn release_code(app: App) {
 
 fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), StateError> {
     let ReadPoint { view, now_ms, .. } = point;
-    let mut start = row_keys::pair(CODE_NAMESPACE, "");
-    // The byte 0xff never occurs in UTF-8, so this bound is above every name.
-    let end = [start.as_slice(), &[0xff]].concat();
+    let (mut start, end) = row_range(None, Some(CODE_NAMESPACE), "");
     let mut found = Vec::new();
     loop {
-        let page = view.files_from(&start, Some(&end), SCAN_ROWS)?;
+        let page = view.files_from(&start, end.as_deref(), SCAN_ROWS)?;
         let Some((last, _)) = page.last() else { break };
         start = row_keys::after(row_keys::pair(CODE_NAMESPACE, &last.name));
         for (key, record) in page {

@@ -10,6 +10,7 @@ pub mod endpoints;
 pub mod forwarding;
 pub mod json;
 pub mod operation;
+pub mod paging;
 pub mod prefix_search;
 pub mod request_log;
 pub mod responses;

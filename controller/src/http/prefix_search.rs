@@ -19,6 +19,20 @@ const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
 pub type Position = (String, String);
 pub type Page<T> = (Vec<T>, Option<Position>);
 
+/// Returns the first row to scan from `cursor` on, and the end of the names with `prefix` in `namespace`.
+pub fn row_range(
+    cursor: Option<String>,
+    namespace: Option<&str>,
+    prefix: &str,
+) -> (Vec<u8>, Option<Vec<u8>>) {
+    let start = cursor.unwrap_or_default().into_bytes();
+    let Some(namespace) = namespace else { return (start, None) };
+    let first = row_keys::pair(namespace, prefix);
+    // The byte 0xff never occurs in UTF-8, so this bound is above every name with the prefix.
+    let end = [first.as_slice(), &[0xff]].concat();
+    (start.clamp(first, end.clone()), Some(end))
+}
+
 /// Returns the furthest position that a scan at `name` can skip to without missing a match of `prefix`.
 fn skip(name: &str, prefix: &str) -> String {
     if name.starts_with(prefix) {

@@ -4,12 +4,12 @@ use super::keys::{check_files_owner, check_key, check_key_access};
 use crate::app::{App, Consistency};
 use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
-use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::paging::Cursors;
 use crate::http::responses::{Replayable, Updated, scan, update};
-use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::settings::key_hosts;
 use axum::Json;
 use axum::extract::State;
@@ -117,11 +117,8 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     }
     let limit = query.limit()?;
     // Cursors are encrypted, since they may name a host that the caller cannot see.
-    let secret = app.cluster().await?.token_secret;
-    let after = match query.cursor()? {
-        Some(sealed) => unseal_position(&secret, &sealed).ok_or_else(bad_cursor)?,
-        None => String::new(),
-    };
+    let cursors = Cursors::new(&app, true).await?;
+    let after = cursors.position(query.cursor()?)?.unwrap_or_default();
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let certificates = CertificateReader::new(&point.view, point.now_ms)?;
@@ -144,9 +141,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
                 break;
             }
         }
-        let sealed = last.map(|host| seal_position(&secret, &host)).transpose();
-        let sealed = sealed.map_err(Failure::internal)?;
-        Ok(HostPage { hosts, next_cursor: sealed.as_deref().map(encode_cursor) })
+        Ok(HostPage { hosts, next_cursor: cursors.next_cursor(last)? })
     });
     Ok(Json(page.await?))
 }

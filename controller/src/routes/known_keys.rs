@@ -7,6 +7,7 @@ use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
+use crate::http::prefix_search::row_range;
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::{delete_files, run_detached};
@@ -26,7 +27,7 @@ use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_state::key_settings::{KeySettingsCommand, SettingsReads};
 use holdfast_state::log::Command;
-use holdfast_tables::{StateError, row_keys};
+use holdfast_tables::StateError;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -87,15 +88,7 @@ async fn list(
 ) -> Result<Json<KnownKeyPage>, Failure> {
     let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
-    let mut start = query.cursor()?.unwrap_or_default().into_bytes();
-    let mut end = None;
-    if let Some(namespace) = namespace {
-        let first = row_keys::pair(&namespace, &prefix);
-        // The byte 0xff never occurs in UTF-8, so this bound is above every name with the prefix.
-        let last = [first.as_slice(), &[0xff]].concat();
-        start = start.clamp(first, last.clone());
-        end = Some(last);
-    }
+    let (start, end) = row_range(query.cursor()?, namespace.as_deref(), &prefix);
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let mut found = point.view.known_keys(&start, end.as_deref(), limit + 1)?;

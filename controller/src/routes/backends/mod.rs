@@ -8,13 +8,13 @@ pub mod status_stream;
 use crate::app::{App, Consistency};
 use crate::connect::check_user;
 use crate::error::Failure;
-use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
+use crate::http::args::{PathArgs, QueryArgs, Write, backend_in_path};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::forwarding::{forward, was_forwarded};
 use crate::http::operation::{JSON, NO_BACKEND, Operation, Route};
+use crate::http::paging::{Cursors, filtered_page};
 use crate::http::responses::{Replayable, scan, started_from, update};
-use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
@@ -34,8 +34,6 @@ use std::time::Duration;
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
-/// Maximum pages of [`LIST_LIMIT_MAX`] records scanned for a filter that has no index.
-pub const PAGES_READ_MAX: usize = 10;
 /// Timeout for fetching a backend's resource usage from the controller that its drone is connected to.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -195,7 +193,7 @@ impl Filter {
 fn page<R: ReadState>(
     view: &View<R>,
     filter: &Filter,
-    mut cursor: Option<String>,
+    cursor: Option<String>,
     limit: usize,
 ) -> Result<BackendRows, StateError> {
     let indexed = |cursor: Option<&str>, limit| match &filter.namespace {
@@ -209,25 +207,12 @@ fn page<R: ReadState>(
     {
         return Ok(rows);
     }
-    let mut found: Vec<(String, BackendRecord)> = Vec::new();
-    for _ in 0..PAGES_READ_MAX {
-        let (rows, next) = match indexed(cursor.as_deref(), LIST_LIMIT_MAX)? {
-            Some(rows) => rows,
-            None => view.backends(&filter.prefix, cursor.as_deref(), LIST_LIMIT_MAX)?,
-        };
-        for row in rows.into_iter().filter(|(_, backend)| filter.keeps(backend)) {
-            if found.len() == limit {
-                let last = found.last().map(|(id, _)| id.clone());
-                return Ok((found, last));
-            }
-            found.push(row);
-        }
-        cursor = next;
-        if cursor.is_none() {
-            break;
-        }
-    }
-    Ok((found, cursor))
+    let read = |cursor: Option<&String>| {
+        let cursor = cursor.map(String::as_str);
+        indexed(cursor, LIST_LIMIT_MAX)?
+            .map_or_else(|| view.backends(&filter.prefix, cursor, LIST_LIMIT_MAX), Ok)
+    };
+    filtered_page(cursor, limit, read, |(_, backend)| Ok(filter.keeps(backend)), |(id, _)| id.clone())
 }
 
 async fn list(
@@ -241,19 +226,15 @@ async fn list(
     let limit = query.limit()?;
     let cursor = query.cursor()?;
     let point = app.read(query.consistency()?).await?;
-    let (rows, next) = if caller.namespace().is_none() && caller.templates().is_none() {
-        if let Some(cursor) = &cursor {
-            check_name("cursor", cursor)?;
-        }
-        scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?
-    } else {
-        let secret = &app.cluster().await?.token_secret;
-        let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
-        let cursor = cursor.map(unseal).transpose()?;
-        let (rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
-        let sealed = next.map(|id| seal_position(secret, &id)).transpose();
-        (rows, sealed.map_err(Failure::internal)?)
-    };
+    let cursors = Cursors::new(&app, caller.is_restricted()).await?;
+    let cursor = cursors.position(cursor)?;
+    if let Some(cursor) = &cursor
+        && !caller.is_restricted()
+    {
+        check_name("cursor", cursor)?;
+    }
+    let (rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
+    let next_cursor = cursors.next_cursor(next)?;
     // If the full id was given, fetch the backend's resource usage from its drone's controller.
     if let [(id, backend)] = rows.as_slice()
         && query.text("prefix")? == Some(id)
@@ -271,7 +252,7 @@ async fn list(
         Ok(info(id, backend, metrics))
     };
     let backends = scan(move || rows.into_iter().map(with_usage).collect()).await?;
-    Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
+    Ok(Json(BackendPage { backends, next_cursor }).into_response())
 }
 
 /// Returns the backend's drone if the backend is ready or waiting to be.

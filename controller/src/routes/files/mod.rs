@@ -13,20 +13,19 @@ use crate::http::args::{QueryArgs, Write, encode_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
-use crate::http::prefix_search::files_page;
+use crate::http::prefix_search::{files_page, row_range};
 use crate::http::responses::scan;
-use crate::routes::keys::named_key;
+use crate::routes::keys::{named_key, namespace_in_query};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::code::{CODE_NAMESPACE, code_key, is_code_key};
 use holdfast_api::files::{FilesInfo, FilesPage, FilesRequest, FilesStores};
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
+use holdfast_api::limits::KEY_NAME_BYTES_MAX;
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::of_type;
 use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::files::FileReads;
-use holdfast_tables::row_keys;
 use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
@@ -97,16 +96,9 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
     let limit = query.limit()?;
     let lists_code = query.flag("code")? && sees_code(&caller);
-    let mut start = query.cursor()?.unwrap_or_default().into_bytes();
-    let mut end = None;
-    if let Some(namespace) = query.text("namespace")?.or(caller.namespace()) {
-        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-        caller.check_namespace(namespace)?;
-        let first = row_keys::pair(namespace, &prefix);
-        // The byte 0xff never occurs in UTF-8, so this bound is above every name with the prefix.
-        let last = [first.as_slice(), &[0xff]].concat();
-        (start, end) = (start.clamp(first, last.clone()), Some(last));
-    }
+    let cursor = query.cursor()?;
+    let namespace = namespace_in_query(&caller, &query)?;
+    let (start, end) = row_range(cursor, namespace.as_deref(), &prefix);
     let ReadPoint { view, now_ms, .. } = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let (rows, next) = files_page(&view, start, end.as_deref(), &prefix, limit)?;

@@ -11,15 +11,15 @@ pub mod watch;
 use crate::app::App;
 use crate::error::Failure;
 use crate::health::key_status::{crashes, shown_pin, why_not_running};
-use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::args::{QueryArgs, Write, bad_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::paging::{Cursors, filtered_page};
 use crate::http::prefix_search::{Position, keys_after, keys_page};
 use crate::http::responses::{Updated, scan, started_from, update};
 use crate::key_feed::KeyFilter;
 use crate::routes::backends;
-use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
@@ -155,33 +155,18 @@ fn visible_keys<R: ReadState>(
     caller: &Caller,
     namespace: Option<&str>,
     prefix: &str,
-    mut cursor: Option<Position>,
+    cursor: Option<Position>,
     limit: usize,
 ) -> Result<(Vec<NamedKey>, Option<Position>), StateError> {
-    let read = |cursor: &Option<Position>, limit| keys_after(view, namespace, prefix, cursor.as_ref(), limit);
     if caller.templates().is_none() {
-        return read(&cursor, limit);
+        return keys_after(view, namespace, prefix, cursor.as_ref(), limit);
     }
-    let mut found: Vec<NamedKey> = Vec::new();
-    for _ in 0..backends::PAGES_READ_MAX {
-        let (rows, next) = read(&cursor, LIST_LIMIT_MAX)?;
-        for key in rows {
-            let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
-            if !caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())) {
-                continue;
-            }
-            if found.len() == limit {
-                let last = found.last().map(|key| (key.namespace.clone(), key.name.clone()));
-                return Ok((found, last));
-            }
-            found.push(key);
-        }
-        cursor = next;
-        if cursor.is_none() {
-            break;
-        }
-    }
-    Ok((found, cursor))
+    let read = |cursor: Option<&Position>| keys_after(view, namespace, prefix, cursor, LIST_LIMIT_MAX);
+    let is_visible = |key: &NamedKey| {
+        let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
+        Ok(caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())))
+    };
+    filtered_page(cursor, limit, read, is_visible, |key| (key.namespace.clone(), key.name.clone()))
 }
 
 /// Lists the held keys, by default in all visible namespaces. A watch can resume from the page's `index`.
@@ -189,14 +174,9 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
     // Encrypt the cursors of restricted tokens, since a cursor may name a key that they cannot see.
-    let is_restricted = caller.templates().is_some() || caller.is_for_locks();
-    let secret = if is_restricted { Some(app.cluster().await?.token_secret) } else { None };
-    let cursor = match query.cursor()? {
+    let cursors = Cursors::new(&app, caller.templates().is_some() || caller.is_for_locks()).await?;
+    let cursor = match cursors.position(query.cursor()?)? {
         Some(text) => {
-            let text = match &secret {
-                Some(secret) => unseal_position(secret, &text).ok_or_else(bad_cursor)?,
-                None => text,
-            };
             let (namespace, name) = text.split_once(SEPARATOR).ok_or_else(bad_cursor)?;
             Some((namespace.to_owned(), name.to_owned()))
         }
@@ -220,25 +200,26 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
             .filter(|key| !caller.is_for_locks() || key.record.backend_id().is_none())
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
-        if let (Some(secret), Some(next)) = (&secret, &mut next) {
-            *next = seal_position(secret, next).map_err(Failure::internal)?;
-        }
-        Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
+        let next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
+        Ok(KeyPage { keys: rows, next_cursor: cursors.next_cursor(next)?, index: Some(index) })
     });
     Ok(Json(page.await?))
 }
 
-/// Parses the query's `namespace` and `prefix`, and checks that the caller may use the namespace.
+/// Parses the query's `namespace`, by default the caller's, and checks that the caller may use it.
+pub fn namespace_in_query(caller: &Caller, query: &QueryArgs) -> Result<Option<String>, Failure> {
+    let Some(namespace) = query.text("namespace")?.or(caller.namespace()) else { return Ok(None) };
+    check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+    caller.check_namespace(namespace)?;
+    Ok(Some(namespace.to_owned()))
+}
+
+/// Parses the query's `prefix` and its [namespace](namespace_in_query).
 pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
-    let namespace = query.text("namespace")?.or(caller.namespace());
-    if let Some(namespace) = namespace {
-        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-        caller.check_namespace(namespace)?;
-    }
+    let namespace = namespace_in_query(caller, query)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
     check_text("prefix", prefix, KEY_NAME_BYTES_MAX)?;
-    Ok(KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() })
+    Ok(KeyFilter { namespace, prefix: prefix.to_owned() })
 }
 
 pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
