@@ -77,6 +77,7 @@ pub fn object_with(field: &str, schema: ObjectBuilder) -> ObjectBuilder {
     of_type(Type::Object).property(field, schema).required(field)
 }
 
+#[derive(Default)]
 pub struct Operation {
     method: Method,
     path: &'static str,
@@ -91,15 +92,7 @@ pub struct Operation {
 impl Operation {
     fn new(method: Method, path: &'static str, id: &str, summary: &str) -> Self {
         let described = path::OperationBuilder::new().operation_id(Some(id)).summary(Some(summary)).build();
-        Self {
-            method,
-            path,
-            described,
-            schemas: Vec::new(),
-            query_names: Vec::new(),
-            ignores_unknown_parameters: false,
-            checks_templates: false,
-        }
+        Self { method, path, described, ..Self::default() }
     }
 
     pub fn get(path: &'static str, id: &str, summary: &str) -> Self {
@@ -189,23 +182,27 @@ impl Operation {
             .refuses(404, "`NotFound`: there is no such drone.")
     }
 
+    /// Adds the parameters that name a key, which may be free.
+    pub fn of_any_key(self) -> Self {
+        let named = self.required_query("name", Name::schema(), "The key's name.");
+        named.query("namespace", Namespace::schema(), "The key's namespace.")
+    }
+
     pub fn of_key(self) -> Self {
-        self.required_query("name", Name::schema(), "The key's name.")
-            .query("namespace", Namespace::schema(), "The key's namespace.")
-            .refuses(404, "`NotFound`: the key is free.")
+        self.of_any_key().refuses(404, "`NotFound`: the key is free.")
     }
 
     pub fn of_template(self) -> Self {
         self.in_path("name", TemplateName::schema(), "The template's name.")
     }
 
+    pub fn filters_by_namespace(self) -> Self {
+        let about = "Filter by namespace; by default all visible to the caller.";
+        self.query("namespace", Namespace::schema(), about)
+    }
+
     pub fn of_some_keys(self) -> Self {
-        self.query(
-            "namespace",
-            Namespace::schema(),
-            "Filter by namespace; by default all visible to the caller.",
-        )
-        .query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
+        self.filters_by_namespace().query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
     }
 
     /// Adds the `consistency` parameter of an endpoint that reads the replicated state.
@@ -242,20 +239,17 @@ impl Operation {
 
     pub fn body<T: ToSchema>(mut self) -> Self {
         let schema = self.refer_to::<T>();
-        self.with_body(schema, Required::True)
+        self.with_body(JSON, schema, Required::True)
     }
 
     pub fn optional_body<T: ToSchema>(mut self) -> Self {
         let schema = OneOfBuilder::new().item(self.refer_to::<T>()).item(of_type(Type::Null));
-        self.with_body(schema.into(), Required::False)
+        self.with_body(JSON, schema.into(), Required::False)
     }
 
     /// Describes a binary request body of `media_type`.
-    pub fn octets(mut self, media_type: &str) -> Self {
-        let content = Content::new(Some(of_type(Type::String)));
-        let body = RequestBodyBuilder::new().content(media_type, content).required(Some(Required::True));
-        self.described.request_body = Some(body.build().into());
-        self
+    pub fn octets(self, media_type: &str) -> Self {
+        self.with_body(media_type, of_type(Type::String).into(), Required::True)
     }
 
     /// Adds the `accept_loss` parameter, for a change of voters or a take-over.
@@ -264,9 +258,10 @@ impl Operation {
         self.query("accept_loss", of_type(Type::Boolean), about)
     }
 
-    fn with_body(mut self, schema: RefOr<Schema>, required: Required) -> Self {
-        let body =
-            RequestBodyBuilder::new().content(JSON, Content::new(Some(schema))).required(Some(required));
+    fn with_body(mut self, media_type: &str, schema: RefOr<Schema>, required: Required) -> Self {
+        let body = RequestBodyBuilder::new()
+            .content(media_type, Content::new(Some(schema)))
+            .required(Some(required));
         self.described.request_body = Some(body.build().into());
         self
     }

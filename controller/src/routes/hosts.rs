@@ -19,7 +19,7 @@ use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_
 use holdfast_api::key_url::host_name;
 use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
-use holdfast_api::schemas::{HostName, Namespace};
+use holdfast_api::schemas::HostName;
 use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::hosts::{HostReads, HostRecord};
@@ -37,11 +37,7 @@ pub fn routes() -> Vec<Route> {
     const WHO: &str = "A `connect` token may do so only if the template has `\"hosts\": true`.";
     vec![
         Operation::get("/ctrl/hosts", "listHosts", "List the host names of keys")
-            .query(
-                "namespace",
-                Namespace::schema(),
-                "Filter by namespace; by default all visible to the caller.",
-            )
+            .filters_by_namespace()
             .paged()
             .answers::<HostPage>("Sorted by host name.")
             .checks_templates()

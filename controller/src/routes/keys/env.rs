@@ -13,13 +13,11 @@ use axum::extract::State;
 use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
-use holdfast_api::schemas::{Name, Namespace};
 use holdfast_state::entry::Refusal;
 use holdfast_state::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand, SettingsReads};
 use holdfast_state::log::Command;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
-use utoipa::PartialSchema;
 
 const PATH: &str = "/ctrl/key/env";
 const OTHER_TEMPLATE: &str = "`KeyHeld`: the key belongs to a template that a restricted token may not use.";
@@ -27,8 +25,7 @@ const OTHER_TEMPLATE: &str = "`KeyHeld`: the key belongs to a template that a re
 pub fn routes() -> Vec<Route> {
     vec![
         Operation::get(PATH, "getKeyEnv", "Get a key's variables")
-            .required_query("name", Name::schema(), "The key's name.")
-            .query("namespace", Namespace::schema(), "The key's namespace.")
+            .of_any_key()
             .reads()
             .answers::<KeyEnv>("Also for a key that has none.")
             .refuses(409, OTHER_TEMPLATE)

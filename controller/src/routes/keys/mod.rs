@@ -26,7 +26,6 @@ use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::check_text;
-use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads, NamedKey};
@@ -43,7 +42,6 @@ use holdfast_state::templates::{KeyVersionReads, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use utoipa::PartialSchema;
 
 /// Separates namespace and name in a cursor. Neither can contain it.
 const SEPARATOR: char = '\0';
@@ -127,8 +125,7 @@ pub fn routes() -> Vec<Route> {
             "getKeyStatus",
             "Get why a key is not running, and its last backends",
         )
-        .required_query("name", Name::schema(), "The key's name.")
-        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .of_any_key()
         .reads()
         .answers::<KeyStatus>("Also for a key that is free, or was never used.")
         .checks_templates()

@@ -16,7 +16,7 @@ use futures::future::join_all;
 use holdfast_api::output::{
     ArchiveScope, ArchivedBackend, KEY_OUTPUTS_MAX, KeyOutput, KeyOutputs, OUTPUT_KEEP_MS, TextSource,
 };
-use holdfast_api::schemas::{Name, Namespace, integer};
+use holdfast_api::schemas::integer;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
@@ -24,19 +24,13 @@ use holdfast_state::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
 use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
 use std::collections::BTreeMap;
 use std::str::FromStr;
-use utoipa::PartialSchema;
 
 // A deleted key's archived output is hidden by its revocation record. That record must therefore outlast the
 // archive, even if clocks are wrong.
 const _: () = assert!(KEY_REVOCATION_KEEP_MS > 4 * OUTPUT_KEEP_MS);
 
 pub fn routes() -> Vec<Route> {
-    let of_key = |operation: Operation| {
-        operation
-            .required_query("name", Name::schema(), "The key's name.")
-            .query("namespace", Namespace::schema(), "The key's namespace.")
-            .checks_templates()
-    };
+    let of_key = |operation: Operation| operation.of_any_key().checks_templates();
     let archived = of_key(Operation::get("/ctrl/key/output", "getKeyOutput", "Read a key's archived output"))
         .required_query("archive", integer(0, i32::MAX as u64).into(), "As `/ctrl/key/outputs` lists it.")
         .required_query("fencing_token", integer(0, TOKEN_MAX).into(), "That of the backend.");

@@ -20,19 +20,16 @@ use futures::future::join_all;
 use holdfast_api::KeyConfig;
 use holdfast_api::http::LeaderChanges;
 use holdfast_api::lock::LockHolders;
-use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::time::WallTime;
 use holdfast_keys::{KEY_EVENTS_KEPT_DEFAULT, KeyEventReads};
 use std::time::Duration;
-use utoipa::PartialSchema;
 
 const HOLDERS_MAX: usize = 10;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub fn route() -> Route {
     Operation::get("/ctrl/key/holders", "getLockHolders", "Get a lock's last holders, and count its waiters")
-        .required_query("name", Name::schema(), "The key's name.")
-        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .of_any_key()
         .reads()
         .answers::<LockHolders>("Also for a key that is free, or was never used.")
         .serve(Users::LockReaders, holders)
