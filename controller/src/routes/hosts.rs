@@ -1,6 +1,6 @@
 //! The host names of keys.
 
-use super::keys::{check_files_owner, check_key, check_key_access};
+use super::keys::{check_files_owner, check_key_access, check_start_fields};
 use crate::app::{App, Consistency};
 use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
@@ -17,8 +17,8 @@ use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::host_name;
-use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
-use holdfast_api::names::{check_name, check_text};
+use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::check_text;
 use holdfast_api::schemas::HostName;
 use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Refusal;
@@ -145,9 +145,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let KeyHost { host, name, namespace, tag, template, public, .. } = write.json()?;
     let host = normalised(&host)?;
-    check_key(&name, &namespace)?;
-    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
-    check_name("template", &template)?;
+    check_start_fields(&name, &namespace, &tag, &template)?;
     caller.check_namespace(&namespace)?;
     caller.check_start(&app, &template).await?;
     let key = KeyConfig { name, namespace, tag };

@@ -11,7 +11,7 @@ use crate::http::prefix_search::row_range;
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::{delete_files, run_detached};
-use crate::routes::keys::{check_key, filter_in_query};
+use crate::routes::keys::{filter_in_query, key_of};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
@@ -115,8 +115,7 @@ async fn propose_step(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), F
 
 async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let KeyName { name, namespace } = write.json()?;
-    check_key(&name, &namespace)?;
-    let key = KeyConfig { name, namespace, tag: String::new() };
+    let key = key_of(&name, &namespace)?;
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
     // Finish even if the client disconnects, since a half-done deletion leaves the key suspended.
     run_detached(&app, delete_in_steps(app.clone(), key)).await?;

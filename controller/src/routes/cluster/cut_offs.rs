@@ -1,17 +1,14 @@
 //! Finds the applications that the access rules of a higher format level may stop, before the level is raised.
 
 use crate::error::Failure;
+use crate::routes::keys::starting_templates;
 use crate::routes::templates::each_template;
 use holdfast_api::files_record::FilesRecord;
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::access::AccessReads;
-use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::files::FileReads;
-use holdfast_state::hosts::HostReads;
-use holdfast_state::kept::KeptReads;
-use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::codec::{FORMAT_LEVEL_GRANTS, FORMAT_LEVEL_OWNED_FILES};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
@@ -86,7 +83,6 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
 /// Returns true if anything other than the template that owns the key's files starts the key.
 fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) -> Result<bool, StateError> {
     let owner = files.checkpoints.template;
-    let KeyConfig { namespace, name, .. } = key;
     let mut templates = Vec::new();
     for (_, backend) in view.backends_of_key(key, BACKENDS_MAX)? {
         let template = backend.template.map(|from| from.name);
@@ -99,11 +95,7 @@ fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) 
         }
     }
     if owner.is_some() {
-        templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
-        templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
-        for host in view.key_settings(namespace, name)?.hosts {
-            templates.extend(view.host(&host)?.map(|host| Some(host.template)));
-        }
+        templates.extend(starting_templates(view, key)?.into_iter().map(Some));
     }
     Ok(templates.iter().any(|template| *template != owner))
 }

@@ -1,6 +1,6 @@
 //! Routes that save a key's files on request, name checkpoints, and fork files.
 
-use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, run_detached, save_now};
+use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, owned_epoch, run_detached, save_now};
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::checkpoints::{check_access, check_template, propose, record_of};
@@ -12,6 +12,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::routes::files::{NO_FILES, info};
+use crate::routes::keys::key_of;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};

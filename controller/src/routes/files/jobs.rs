@@ -15,7 +15,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
 use crate::routes::files::{NO_FILES, info, stored_key};
-use crate::routes::keys::check_key;
+use crate::routes::keys::key_of;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::backend::message;
@@ -94,11 +94,6 @@ pub fn routes() -> Vec<Route> {
             .refuses(409, "`ChangeInProgress`.")
             .serve(Users::Admins, prepare_take_over),
     ]
-}
-
-pub(super) fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
-    check_key(name, namespace)?;
-    Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
 /// Returns the key's store, or else the `named` store or the only one. Also returns all connected drones that

@@ -1,6 +1,6 @@
 //! Routes that set and delete a key's alarm.
 
-use super::{check_files_owner, check_key};
+use super::{check_files_owner, check_key, check_start_fields};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{Clients, Write};
@@ -14,8 +14,6 @@ use axum::extract::State;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName, Permission};
-use holdfast_api::limits::KEY_TAG_BYTES_MAX;
-use holdfast_api::names::{check_name, check_text};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::backends::BackendReads;
@@ -73,9 +71,7 @@ async fn wake(
     let key = request.key();
     let time = request.time();
     let template = request.template;
-    check_key(&key.name, &key.namespace)?;
-    check_text("tag", &key.tag, KEY_TAG_BYTES_MAX)?;
-    check_name("template", &template)?;
+    check_start_fields(&key.name, &key.namespace, &key.tag, &template)?;
     caller.check_namespace(&key.namespace)?;
     caller.check_start(&app, &template).await?;
     let point = app.read(Consistency::Linearizable).await?;

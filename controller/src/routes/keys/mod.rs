@@ -24,8 +24,8 @@ use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
-use holdfast_api::names::check_text;
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::{check_name, check_text};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads, NamedKey};
@@ -219,18 +219,22 @@ pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, 
     Ok(KeyFilter { namespace, prefix: prefix.to_owned() })
 }
 
-pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
+fn key_in_query(query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
-    let namespace = query.text("namespace")?.unwrap_or_default();
-    check_key(name, namespace)?;
-    Ok((namespace.to_owned(), name.to_owned()))
+    key_of(name, query.text("namespace")?.unwrap_or_default())
 }
 
 /// Parses the key in the query, and checks that the caller may use its namespace.
 pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
-    let (namespace, name) = key_in_query(query)?;
-    caller.check_namespace(&namespace)?;
-    Ok(KeyConfig { name, namespace, tag: String::new() })
+    let key = key_in_query(query)?;
+    caller.check_namespace(&key.namespace)?;
+    Ok(key)
+}
+
+/// Validates a key's name and namespace, and returns the key without a tag.
+pub fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
+    check_key(name, namespace)?;
+    Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
 pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
@@ -240,6 +244,13 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
     check_text("name", name, KEY_NAME_BYTES_MAX)?;
     check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
     Ok(())
+}
+
+/// Validates the key and the template of a request that starts the key, at once or later.
+pub fn check_start_fields(name: &str, namespace: &str, tag: &str, template: &str) -> Result<(), Failure> {
+    check_key(name, namespace)?;
+    check_text("tag", tag, KEY_TAG_BYTES_MAX)?;
+    Ok(check_name("template", template)?)
 }
 
 /// Refuses a key of another namespace, or of a template that the caller may not use.
@@ -258,15 +269,22 @@ pub fn check_key_access<R: ReadState>(
     templates.extend(view.last_backend(key)?.map(|(_, last)| last.template.map(|from| from.name)));
     let files = view.files(key)?.filter(|files| !files.is_deleted());
     templates.extend(files.and_then(|files| files.checkpoints.template).map(Some));
-    templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
-    templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
-    for host in view.key_settings(namespace, name)?.hosts {
-        templates.extend(view.host(&host)?.map(|host| Some(host.template)));
-    }
+    templates.extend(starting_templates(view, key)?.into_iter().map(Some));
     if templates.iter().all(|template| caller.may_use(template.as_deref())) {
         return Ok(());
     }
     Err(Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another template or program"))
+}
+
+/// Returns the templates from which the key's keep-running rule, alarm and host names start it.
+pub fn starting_templates<R: ReadState>(view: &View<R>, key: &KeyConfig) -> Result<Vec<String>, StateError> {
+    let KeyConfig { namespace, name, .. } = key;
+    let mut templates = Vec::from_iter(view.key_rules(namespace, name)?.keep.map(|keep| keep.template));
+    templates.extend(view.alarm(namespace, name)?.map(|alarm| alarm.template));
+    for host in view.key_settings(namespace, name)?.hosts {
+        templates.extend(view.host(&host)?.map(|host| host.template));
+    }
+    Ok(templates)
 }
 
 /// Fails if the key's files belong to another template, so that starts from `template` would fail.
@@ -284,8 +302,7 @@ pub fn check_files_owner<R: ReadState>(
 }
 
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
-    let (namespace, name) = key_in_query(&query)?;
-    caller.check_namespace(&namespace)?;
+    let KeyConfig { namespace, name, .. } = named_key(&caller, &query)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
     if caller.is_for_locks() && record.backend_id().is_some() {
@@ -306,13 +323,11 @@ async fn status(
     caller: Caller,
     query: QueryArgs,
 ) -> Result<Json<KeyStatus>, Failure> {
-    let (namespace, name) = key_in_query(&query)?;
-    caller.check_namespace(&namespace)?;
+    let key = named_key(&caller, &query)?;
     let point = app.read(query.consistency()?).await?;
     let drones = app.drone_list().await?;
     let status = scan(move || {
         let view = &point.view;
-        let key = KeyConfig { name, namespace, tag: String::new() };
         let held = view.key(&key.namespace, &key.name)?;
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;
@@ -351,7 +366,7 @@ async fn set_renewal(State(app): State<App>, write: Write, allow: bool) -> Updat
 }
 
 async fn revoke(State(app): State<App>, query: QueryArgs, write: Write) -> Updated {
-    let (namespace, name) = key_in_query(&query)?;
+    let KeyConfig { namespace, name, .. } = key_in_query(&query)?;
     write.no_body()?;
     update(&app, Command::RevokeKey { namespace, name }, write).await
 }

@@ -1,6 +1,6 @@
 //! Routes that keep a key running, and that issue and revoke its URLs.
 
-use super::{check_files_owner, check_key};
+use super::{check_files_owner, check_key, check_start_fields, key_of};
 use crate::app::{App, Consistency};
 use crate::connect::{check_user, issue_key_url};
 use crate::drones::schedule::DroneList;
@@ -15,8 +15,7 @@ use crate::routes::backends::connect::check_numbers;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyName};
-use holdfast_api::limits::KEY_TAG_BYTES_MAX;
-use holdfast_api::names::{check_name, check_text};
+use holdfast_api::names::check_name;
 use holdfast_api::schemas::TemplateName;
 use holdfast_api::templates::{
     KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens,
@@ -78,9 +77,7 @@ pub fn routes() -> Vec<Route> {
 async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<KeyUrlInfo>, Failure> {
     let request: KeyUrlRequest = write.json()?;
     check_numbers(&request.auth, &write)?;
-    check_key(&request.name, &request.namespace)?;
-    check_text("tag", &request.tag, KEY_TAG_BYTES_MAX)?;
-    check_name("template", &request.template)?;
+    check_start_fields(&request.name, &request.namespace, &request.tag, &request.template)?;
     caller.check_namespace(&request.namespace)?;
     caller.check_start(&app, &request.template).await?;
     issue_key_url(&app, request, caller.digest()).await.map(Json)
@@ -88,9 +85,7 @@ async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result
 
 async fn keep(State(app): State<App>, write: Write) -> Updated {
     let KeepKey { name, namespace, tag, template } = write.json()?;
-    check_key(&name, &namespace)?;
-    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
-    check_name("template", &template)?;
+    check_start_fields(&name, &namespace, &tag, &template)?;
     let key = KeyConfig { name, namespace, tag };
     check_files_owner(&app.read(Consistency::Linearizable).await?.view, &key, &template)?;
     update(&app, Command::Keep { key, template: Some(template) }, write).await
@@ -98,8 +93,7 @@ async fn keep(State(app): State<App>, write: Write) -> Updated {
 
 async fn unkeep(State(app): State<App>, write: Write) -> Updated {
     let KeyName { name, namespace } = write.json()?;
-    check_key(&name, &namespace)?;
-    let key = KeyConfig { name, namespace, tag: String::new() };
+    let key = key_of(&name, &namespace)?;
     update(&app, Command::Keep { key, template: None }, write).await
 }
 
