@@ -8,7 +8,7 @@ use holdfast_api::files::FilesCommit;
 use holdfast_api::files_record::{FilesChange, Home, Verdict};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
-use holdfast_keys::{KeyHolder, KeyReads, LockToken};
+use holdfast_keys::{KeyHolder, LockToken};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::entry::{Outcome, Refusal};
@@ -44,8 +44,7 @@ pub async fn wait_for_end(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 
 async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
-    let held = point.view.key(&key.namespace, &key.name)?;
-    let Some(held) = held.filter(|held| held.expires_at_ms > point.now_ms) else { return Ok(false) };
+    let Some(held) = point.view.held_key(key, point.now_ms)? else { return Ok(false) };
     let KeyHolder::Backend { id, .. } = &held.holder else { return Ok(false) };
     // A committed final save also means that the backend has exited, even if that is not recorded yet.
     let is_saved = point.view.files(key)?.is_some_and(|it| !it.is_open && it.generation.token == held.token);
@@ -81,8 +80,7 @@ pub async fn retry_while_locked<T, F: Future<Output = Result<T, Failure>>>(
 
 /// Returns the key's holder, or `None` if the key is free or its lease has expired.
 pub fn holder(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KeyHolder>, Failure> {
-    let held = point.view.key(&key.namespace, &key.name)?;
-    Ok(held.filter(|held| held.expires_at_ms > point.now_ms).map(|held| held.holder))
+    Ok(point.view.held_key(key, point.now_ms)?.map(|held| held.holder))
 }
 
 pub fn is_files_lock(holder: &KeyHolder) -> bool {

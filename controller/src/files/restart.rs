@@ -15,7 +15,7 @@ use holdfast_api::files::FilesState;
 use holdfast_api::files_record::{FilesRecord, SaveProblemKind};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
-use holdfast_keys::{KeyHolder, KeyReads};
+use holdfast_keys::KeyHolder;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Refusal;
@@ -171,8 +171,7 @@ fn next_step(
     if record.checkpoints.paused_by(*now_ms) != token {
         return Err(not_restored("the pause of the key's starts has ended early; try again"));
     }
-    let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > *now_ms);
-    match held.map(|held| held.holder) {
+    match view.held_key(key, *now_ms)?.map(|held| held.holder) {
         Some(KeyHolder::Backend { id, .. }) => {
             // Check access again: the backend's template may differ from the last one that had the files.
             let backend = view.backend(&id)?;

@@ -26,8 +26,7 @@ pub fn held_by<R: ReadState>(
     key: &KeyConfig,
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
-    let held = view.key(&key.namespace, &key.name)?;
-    match held.filter(|held| held.expires_at_ms > now_ms) {
+    match view.held_key(key, now_ms)? {
         Some(held) => Ok(Some(held.token)),
         None => view.restoring_token(key, now_ms),
     }

@@ -7,7 +7,6 @@ use crate::starts::{Placer, are_frozen};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::files::PinnedKey;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_keys::KeyReads;
 use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, Presence};
 use holdfast_state::entry::{Outcome, Refusal};
@@ -23,7 +22,7 @@ pub fn why_not_running<R: ReadState>(
     now_ms: u64,
     key: &KeyConfig,
 ) -> Result<Option<String>, StateError> {
-    let Some(held) = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms) else {
+    let Some(held) = view.held_key(key, now_ms)? else {
         return why_free(view, drones, now_ms, key).map(Some);
     };
     let Some(id) = held.backend_id() else { return Ok(None) };
