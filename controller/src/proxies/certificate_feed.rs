@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::fleet::connected_proxies::ProxyCertificates;
 use crate::wakeups::Topic;
-use crate::websocket::End;
+use crate::websocket::{End, json_frame};
 use axum::extract::ws::Message;
 use holdfast_api::certificates_socket::{
     AcmeChallenges, CertificateUpdate, ChallengeZone, NamedCertificates,
@@ -107,7 +107,7 @@ pub async fn run(
     let mut responses = status.subscribe();
     let mut changes = app.wakeups.subscribe(Topic::Tls);
     // Catch up first, or a lagging replica could roll back the proxy's certificates.
-    app.read_when_possible().await.map_err(End::try_other_controller)?;
+    app.read_when_possible().await?;
     let mut position = FeedPosition::resume(&app.store.local().view, cursor.as_deref())?;
     loop {
         let update = position.advance(&app.store.local().view)?;
@@ -115,10 +115,9 @@ pub async fn run(
             changes.changed().await;
             continue;
         };
-        let text = serde_json::to_string(&MessageToProxy::Certificates(update))
-            .map_err(End::try_other_controller)?;
+        let frame = json_frame(&MessageToProxy::Certificates(update))?;
         status.send_modify(|status| status.behind_since = Some(Instant::now()));
-        out.send(Message::Text(text.into())).await.map_err(|_| End::Gone)?;
+        out.send(frame).await.map_err(|_| End::Gone)?;
         responses
             .wait_for(|status| status.behind_since.is_none())
             .await

@@ -43,7 +43,7 @@ impl Service for DnsSession {
 }
 
 async fn answer(app: App, cluster: String) -> Result<MessageToDns, End> {
-    let point = app.read_when_possible().await.map_err(End::try_other_controller)?;
+    let point = app.read_when_possible().await?;
     let txt_value = point.view.certificate(&cluster)?.and_then(|certificate| certificate.txt_value);
     Ok(MessageToDns::TxtRecordResponse { cluster, txt_value })
 }

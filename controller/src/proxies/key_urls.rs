@@ -119,11 +119,7 @@ async fn follow(
 ) -> Result<Found, End> {
     let token = if question.token.is_empty() {
         let names = app.names.borrow().clone();
-        token_of_host(
-            &app.read_when_possible().await.map_err(End::try_other_controller)?,
-            &names,
-            question.host,
-        )?
+        token_of_host(&app.read_when_possible().await?, &names, question.host)?
     } else {
         KeyToken::read(super::routes::token_secret(app).await?, question.token).ok_or(NoRoute::Unknown)
     };
@@ -137,7 +133,7 @@ async fn follow(
     let mut awaited: Option<(String, Subscription)> = None;
     let mut point = match search.ends_at {
         Some(_) => app.store.local(),
-        None => app.read_when_possible().await.map_err(End::try_other_controller)?,
+        None => app.read_when_possible().await?,
     };
     loop {
         let names = app.names.borrow().clone();

@@ -17,7 +17,7 @@ use crate::fleet::proxy_sighting::{ProxyOrigin, ProxySighting};
 use crate::reach::ProbingProgram;
 use crate::server::client_stream::EarlyBytes;
 use crate::settings::shared_settings::ClusterNames;
-use crate::websocket::{Connection, End, handshake, service};
+use crate::websocket::{Connection, End, handshake, json_frame, service};
 use asking_proxy::AskingProxy;
 use axum::extract::ws::{Message, WebSocket};
 use dns::DnsSession;
@@ -61,7 +61,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let greeted = greeted.and_then(|greeting| Ok((greeting, handshake::encode(&handshake::answer(app)?)?)));
+    let greeted = greeted.and_then(|greeting| Ok((greeting, json_frame(&handshake::answer(app)?)?)));
     let (greeting, answer) = match greeted {
         Ok(greeted) => greeted,
         Err(end) => return end,
@@ -114,10 +114,10 @@ async fn send_aliases(
         let mut aliases = names.borrow_and_update().hosts(cluster.clone());
         aliases.retain(|host| *host != cluster);
         if !aliases.is_empty()
-            && let Ok(text) = serde_json::to_string(&MessageToProxy::ClusterAliases(aliases))
+            && let Ok(frame) = json_frame(&MessageToProxy::ClusterAliases(aliases))
         {
             // Ignore a closed socket, which the session detects by itself.
-            let _ = out.send(Message::Text(text.into())).await;
+            let _ = out.send(frame).await;
         }
         if names.changed().await.is_err() {
             std::future::pending::<!>().await;

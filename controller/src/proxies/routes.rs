@@ -34,7 +34,7 @@ enum Route {
 pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     if app.cluster().await.is_err() {
         // Wait for a leader, since this replica has just started or the cluster has none.
-        app.read_when_possible().await.map_err(End::try_other_controller)?;
+        app.read_when_possible().await?;
     }
     Ok(&app.cluster().await.map_err(End::try_other_controller)?.token_secret)
 }
@@ -45,7 +45,7 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     let Some(token) = connection_token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Subscribe before the first read, so that no change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
-    let mut point = app.read_when_possible().await.map_err(End::try_other_controller)?;
+    let mut point = app.read_when_possible().await?;
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {

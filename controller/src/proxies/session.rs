@@ -258,7 +258,7 @@ impl ProxySession {
                 self.unknown_keep_alives += 1;
                 let app = self.app.clone();
                 self.in_flight.push(Box::pin(async move {
-                    app.read_when_possible().await.map_err(End::try_other_controller)?;
+                    app.read_when_possible().await?;
                     Ok(Done::KeepAlive { backend })
                 }));
             }

@@ -2,11 +2,10 @@
 
 use super::drone::Drone;
 use crate::websocket::End;
-use holdfast_api::bulk;
 use holdfast_api::code::{CodeJob, CodeResult};
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_socket::{FilesFailure, Numbered};
-use holdfast_link::flow_control::{Lane, Outgoing};
+use holdfast_link::flow_control::Lane;
 use holdfast_types::PendingRequests;
 use tokio::sync::oneshot;
 
@@ -30,10 +29,7 @@ impl CodeJobs {
             let _ = to.send(Err(FilesFailure::Failed("it has too much to do; try again".to_owned())));
             return Ok(());
         }
-        let message = MessageToDrone::CodeJob(Numbered { id: self.pending.insert(to), body: job });
-        let bytes = bulk::encode(message).map_err(End::try_other_controller)?;
-        drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
-        Ok(())
+        drone.send_bulk(lane, MessageToDrone::CodeJob(Numbered { id: self.pending.insert(to), body: job }))
     }
 
     pub fn take_reply(&mut self, reply: Numbered<CodeResult>) {

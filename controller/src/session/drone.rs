@@ -4,9 +4,9 @@ use super::drone_outbox::DroneOutbox;
 use crate::app::App;
 use crate::reach::Prober;
 use crate::websocket::End;
-use holdfast_api::LeaseConfig;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
+use holdfast_api::{LeaseConfig, bulk};
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
 use holdfast_state::entry::Outcome;
@@ -47,28 +47,34 @@ impl Drone {
         deadline: Option<Instant>,
         message: &MessageToDrone,
     ) -> Result<(), End> {
-        match serde_json::to_string(message) {
-            // Drop an oversized message, or the drone would close every session that resends it.
-            Ok(text) if text.len() > DRONE_MESSAGE_BYTES_MAX => {
-                tracing::error!(bytes = text.len(), "a message is too large for a drone and is not sent");
-                Ok(())
-            }
-            Ok(text) => {
-                let backend = match message {
-                    MessageToDrone::RenewKeyResponse(_) | MessageToDrone::RenewKeysResponse(_) => {
-                        return self.outbox.push_urgent(text);
-                    }
-                    MessageToDrone::Action(action) => Some(action.backend_id.clone()),
-                    _ => None,
-                };
-                self.outbox.push(Outgoing { bytes: text.into_bytes(), lane, backend, deadline });
-                Ok(())
-            }
+        let text = match serde_json::to_string(message) {
+            Ok(text) => text,
             Err(error) => {
                 tracing::error!(%error, "a message can't be written as JSON and is not sent");
-                Ok(())
+                return Ok(());
             }
+        };
+        // Drop an oversized message, or the drone would close every session that resends it.
+        if text.len() > DRONE_MESSAGE_BYTES_MAX {
+            tracing::error!(bytes = text.len(), "a message is too large for a drone and is not sent");
+            return Ok(());
         }
+        let backend = match message {
+            MessageToDrone::RenewKeyResponse(_) | MessageToDrone::RenewKeysResponse(_) => {
+                return self.outbox.push_urgent(text);
+            }
+            MessageToDrone::Action(action) => Some(action.backend_id.clone()),
+            _ => None,
+        };
+        self.outbox.push(Outgoing { bytes: text.into_bytes(), lane, backend, deadline });
+        Ok(())
+    }
+
+    /// Sends a message whose payload may follow its JSON, in the [`bulk`] format.
+    pub fn send_bulk(&mut self, lane: Lane, message: MessageToDrone) -> Result<(), End> {
+        let bytes = bulk::encode(message).map_err(End::try_other_controller)?;
+        self.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
+        Ok(())
     }
 
     /// Logs that `what` was not recorded; the drone will resend it. Fails the session if this controller has

@@ -2,11 +2,10 @@
 
 use super::drone::Drone;
 use crate::websocket::End;
-use holdfast_api::bulk;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::exec::{ABANDONED_AFTER, ExecAction, ExecCaller, ExecFailure, ExecQuery, ExecResult};
 use holdfast_api::files_socket::Numbered;
-use holdfast_link::flow_control::{Lane, Outgoing};
+use holdfast_link::flow_control::Lane;
 use holdfast_state::access::AccessReads;
 use holdfast_types::PendingRequests;
 use std::collections::BTreeMap;
@@ -65,16 +64,9 @@ impl ExecQueries {
                 caller = None;
             }
             let id = self.waiting.insert(PendingQuery { command, caller, to });
-            return Self::push(id, query, lane, drone);
+            return drone.send_bulk(lane, MessageToDrone::Exec(Numbered { id, body: query }));
         };
         let _ = to.send(Err(failure));
-        Ok(())
-    }
-
-    fn push(id: u64, query: ExecQuery, lane: Lane, drone: &mut Drone) -> Result<(), End> {
-        let message = MessageToDrone::Exec(Numbered { id, body: query });
-        let bytes = bulk::encode(message).map_err(End::try_other_controller)?;
-        drone.outbox.push(Outgoing { bytes, lane, ..Outgoing::default() });
         Ok(())
     }
 
@@ -106,7 +98,8 @@ impl ExecQueries {
             let CommandName { backend, id } = command;
             tracing::info!(%backend, "closing a command, since its access token was revoked or has expired");
             let query = ExecQuery { backend, id, action: ExecAction::Kill, bulk: false, caller: None };
-            Self::push(self.waiting.allocate_id(), query, Lane::FIRST, drone)?;
+            let kill = Numbered { id: self.waiting.allocate_id(), body: query };
+            drone.send_bulk(Lane::FIRST, MessageToDrone::Exec(kill))?;
         }
         Ok(())
     }

@@ -10,8 +10,8 @@ use crate::drones::name_owner::{OWNED_ELSEWHERE, is_owned_elsewhere};
 use crate::reach::ProbingProgram;
 use crate::secrets::ids;
 use crate::wakeups::Topic;
-use crate::websocket::End;
 use crate::websocket::handshake::{self, TEXT_BYTES_MAX, check_version};
+use crate::websocket::{End, json_frame};
 use axum::extract::ws::{Message, WebSocket};
 use futures::stream::SplitStream;
 use futures::{Stream, StreamExt};
@@ -189,7 +189,7 @@ pub async fn register(
     let list =
         if is_plane || resumed { BackendList::not_needed() } else { BackendList::awaited(asks_ports_at) };
     let answer = ControllerHandshake { resumed, ..handshake::answer(app)? };
-    out.try_send(handshake::encode(&answer)?).map_err(|_| End::Gone)?;
+    out.try_send(json_frame(&answer)?).map_err(|_| End::Gone)?;
     tracing::info!(session, resumed, "drone session started");
     let clock = app.clocks.enter(&session, &name);
     let mut drone = Drone {

@@ -4,6 +4,7 @@ use super::end::End;
 use axum::extract::ws::{CloseFrame, Message, WebSocket};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{FutureExt, SinkExt, StreamExt};
+use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -82,6 +83,10 @@ async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receive
         }
     }
     let _ = tokio::time::timeout(SEND_TIMEOUT, sink.close()).await;
+}
+
+pub fn json_frame(message: &impl Serialize) -> Result<Message, End> {
+    serde_json::to_string(message).map(Message::text).map_err(End::try_other_controller)
 }
 
 pub fn truncated(text: &str, bytes_max: usize) -> &str {

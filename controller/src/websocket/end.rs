@@ -1,6 +1,7 @@
 //! The reasons for which a WebSocket session ends.
 
 use holdfast_api::drone::{CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN};
+use holdfast_raft_store::ReadError;
 use holdfast_tables::StateError;
 use std::fmt::Display;
 
@@ -34,6 +35,12 @@ impl End {
 
     pub fn replaced() -> Self {
         Self::name_taken("a newer session of this drone has taken over")
+    }
+}
+
+impl From<ReadError> for End {
+    fn from(error: ReadError) -> Self {
+        Self::try_other_controller(error)
     }
 }
 

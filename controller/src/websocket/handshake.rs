@@ -81,8 +81,3 @@ pub fn answer(app: &App) -> Result<ControllerHandshake, End> {
         addresses: true,
     })
 }
-
-pub fn encode(answer: &ControllerHandshake) -> Result<Message, End> {
-    let text = serde_json::to_string(answer).map_err(End::try_other_controller)?;
-    Ok(Message::Text(text.into()))
-}

@@ -5,8 +5,8 @@
 //! Proxies send user input, such as tokens from URLs. So, as in Plane, an unreadable message is ignored and
 //! does not end the session that serves everyone else. Its content is never logged.
 
-use super::Outbox;
 use super::end::End;
+use super::{Outbox, json_frame};
 use crate::app::App;
 use axum::extract::ws::{Message, WebSocket};
 use futures::StreamExt;
@@ -60,7 +60,9 @@ pub async fn run<S: Service>(
                 outbox.push(Message::Ping(Vec::new().into()))
             }
             room = outbox.room(), if !outbox.is_empty() => room,
-            answer = service.next(), if may_begin => answer.and_then(|answer| send(&mut outbox, &answer)),
+            answer = service.next(), if may_begin => {
+                answer.and_then(|answer| outbox.push(json_frame(&answer)?))
+            }
             frame = stream.next(), if may_begin => {
                 heard = Instant::now();
                 match read::<S::Request>(frame) {
@@ -81,11 +83,6 @@ pub async fn run<S: Service>(
             return end;
         }
     }
-}
-
-fn send(outbox: &mut Outbox, answer: &impl Serialize) -> Result<(), End> {
-    let text = serde_json::to_string(answer).map_err(End::try_other_controller)?;
-    outbox.push(Message::Text(text.into()))
 }
 
 #[derive(Debug, PartialEq, Eq)]
