@@ -44,11 +44,17 @@ struct ProxyRegistry {
 #[derive(Debug, Default)]
 struct List {
     /// The proxies by session number. A proxy can briefly have two sessions.
-    sessions: BTreeMap<u64, (ConnectedProxy, ProxySighting)>,
-    /// The delivery failures that each session last reported.
-    undelivered: BTreeMap<u64, Vec<DeliveryFailure>>,
-    certificates: BTreeMap<u64, watch::Receiver<ProxyCertificates>>,
+    sessions: BTreeMap<u64, ListedProxy>,
     last_session: u64,
+}
+
+#[derive(Debug)]
+struct ListedProxy {
+    proxy: ConnectedProxy,
+    sighting: ProxySighting,
+    /// The delivery failures that the proxy last reported.
+    undelivered: Vec<DeliveryFailure>,
+    certificates: watch::Receiver<ProxyCertificates>,
 }
 
 impl ConnectedProxies {
@@ -57,24 +63,22 @@ impl ConnectedProxies {
         let mut list = self.0.list.lock();
         list.last_session += 1;
         let session = list.last_session;
-        list.sessions.insert(session, (proxy, sighting));
-        let certificates = watch::Sender::new(ProxyCertificates::default());
-        list.certificates.insert(session, certificates.subscribe());
+        let (certificates, status) = watch::channel(ProxyCertificates::default());
+        let listed = ListedProxy { proxy, sighting, undelivered: Vec::new(), certificates: status };
+        list.sessions.insert(session, listed);
         self.0.sighted.notify_one();
         self.0.changed.notify_one();
         Entry { all: self.clone(), session, certificates }
     }
 
     pub fn sightings(&self) -> Vec<ProxySighting> {
-        self.0.list.lock().sessions.values().map(|(_, sighting)| sighting.clone()).collect()
+        self.0.list.lock().sessions.values().map(|listed| listed.sighting.clone()).collect()
     }
 
     pub fn undelivered(&self) -> Vec<(ConnectedProxy, Vec<DeliveryFailure>)> {
         let list = self.0.list.lock();
-        let reports = list.undelivered.iter().filter(|(_, failures)| !failures.is_empty());
-        reports
-            .filter_map(|(session, failures)| Some((list.sessions.get(session)?.0.clone(), failures.clone())))
-            .collect()
+        let failing = list.sessions.values().filter(|listed| !listed.undelivered.is_empty());
+        failing.map(|listed| (listed.proxy.clone(), listed.undelivered.clone())).collect()
     }
 
     pub fn visited(&self) -> &Mutex<VisitedKeys> {
@@ -85,8 +89,8 @@ impl ConnectedProxies {
     pub fn certificates(&self) -> Vec<(ConnectedProxy, ProxyCertificates)> {
         let list = self.0.list.lock();
         let mut newest = BTreeMap::new();
-        for ((proxy, _), status) in list.sessions.values().zip(list.certificates.values()) {
-            newest.insert(proxy.clone(), status.borrow().clone());
+        for ListedProxy { proxy, certificates, .. } in list.sessions.values() {
+            newest.insert(proxy.clone(), certificates.borrow().clone());
         }
         Vec::from_iter(newest)
     }
@@ -97,11 +101,9 @@ impl ConnectedProxies {
     }
 
     fn proxies(&self) -> Vec<ConnectedProxy> {
-        let mut proxies: Vec<_> =
-            self.0.list.lock().sessions.values().map(|(proxy, _)| proxy.clone()).collect();
-        proxies.sort();
-        proxies.dedup();
-        proxies
+        let list = self.0.list.lock();
+        let distinct = BTreeSet::from_iter(list.sessions.values().map(|listed| &listed.proxy));
+        distinct.into_iter().cloned().collect()
     }
 
     /// Records the list of proxies in the log when it changes, and periodically while it is not empty.
@@ -138,7 +140,9 @@ impl Entry {
     pub fn set_undelivered(&self, mut failures: Vec<DeliveryFailure>) {
         failures.truncate(3 * FAILURES_PER_STEP_MAX);
         failures.iter_mut().for_each(|failure| failure.cause = printable(&failure.cause));
-        self.all.0.list.lock().undelivered.insert(self.session, failures);
+        if let Some(listed) = self.all.0.list.lock().sessions.get_mut(&self.session) {
+            listed.undelivered = failures;
+        }
     }
 
     /// Stores the proxy's certificate report, which also acknowledges the last update.
@@ -156,8 +160,8 @@ impl Entry {
     }
 
     pub fn set_interfaces(&self, interfaces: BTreeSet<IpAddr>) {
-        if let Some((_, sighting)) = self.all.0.list.lock().sessions.get_mut(&self.session) {
-            sighting.interfaces = interfaces;
+        if let Some(listed) = self.all.0.list.lock().sessions.get_mut(&self.session) {
+            listed.sighting.interfaces = interfaces;
         }
         self.all.0.sighted.notify_one();
     }
@@ -165,10 +169,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        let mut list = self.all.0.list.lock();
-        list.sessions.remove(&self.session);
-        list.undelivered.remove(&self.session);
-        list.certificates.remove(&self.session);
+        self.all.0.list.lock().sessions.remove(&self.session);
         self.all.0.changed.notify_one();
     }
 }
