@@ -3,7 +3,7 @@
 //! The page is one self-contained document, built from the files here. Only its API calls need a token.
 
 use crate::http::operation::{Operation, Route};
-use axum::http::{HeaderMap, HeaderValue, header};
+use axum::http::header;
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -60,14 +60,13 @@ pub fn routes() -> Vec<Route> {
 }
 
 pub async fn page() -> Response {
-    let mut headers = HeaderMap::new();
-    let policy = HeaderValue::from_str(&POLICY);
-    let policy = policy.unwrap_or(HeaderValue::from_static("default-src 'none'"));
-    headers.insert(header::CONTENT_SECURITY_POLICY, policy);
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    // Disable caching, so that browsers load the new page after an upgrade.
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, POLICY.as_str()),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        // Disable caching, so that browsers load the new page after an upgrade.
+        (header::CACHE_CONTROL, "no-cache"),
+    ];
     (headers, Html(PAGE.as_str())).into_response()
 }
 

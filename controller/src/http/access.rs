@@ -8,7 +8,7 @@ use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::cluster_name::ClusterName;
 use super::endpoints::{self, Endpoint, Users};
-use super::request_log::NamedRequest;
+use super::request_log::{NamedRequest, with_id};
 use crate::app::{App, http_client};
 use crate::error::Failure;
 use crate::limits::large_requests::{may_be_large, serve_throttled};
@@ -51,7 +51,6 @@ const REPORT_PATH: &str = "/machine/report";
 const TARGET_BYTES_MAX: usize = 8 * 1024;
 /// The audited outcome of a request that got no response.
 const UNKNOWN_OUTCOME: &str = "unknown: the connection ended before the response";
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 struct Guard {
     paces: Paces,
@@ -160,7 +159,7 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
         next.run(request).await
     };
     if let Some(named) = named {
-        named.log(&mut response);
+        response = named.log(response);
     }
     if let Some(app) = &guard.app {
         super::add_leader_headers(app, &mut response);
@@ -237,13 +236,6 @@ async fn audited(audit: AuditLog, caller: Caller, request: Request, next: Next) 
     let refused = response.extensions().get::<ApiErrorKind>();
     act.outcome = refused.map_or_else(|| "ok".to_owned(), |kind| format!("{kind:?}"));
     with_id(response, &act.request_id)
-}
-
-fn with_id(mut response: Response, request_id: &str) -> Response {
-    if let Ok(id) = HeaderValue::from_str(request_id) {
-        response.headers_mut().insert(REQUEST_ID, id);
-    }
-    response
 }
 
 impl IntoResponse for Refused {

@@ -29,13 +29,18 @@ impl NamedRequest {
     }
 
     /// Logs the request, and echoes its id in `response`.
-    pub fn log(self, response: &mut Response) {
+    pub fn log(self, response: Response) -> Response {
         let Self { request_id, method, path } = self;
         log_answer(&request_id, &method, &path, response.status(), response.extensions().get().copied());
-        if let Ok(id) = HeaderValue::try_from(request_id) {
-            response.headers_mut().insert(REQUEST_ID_HEADER, id);
-        }
+        with_id(response, &request_id)
     }
+}
+
+pub fn with_id(mut response: Response, request_id: &str) -> Response {
+    if let Ok(id) = HeaderValue::from_str(request_id) {
+        response.headers_mut().insert(REQUEST_ID_HEADER, id);
+    }
+    response
 }
 
 /// Logs the result of a request or batched call that has a request id.

@@ -6,7 +6,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{JSON, Operation, Route, object_with};
 use axum::Json;
 use axum::extract::State;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::http::StatusResponse;
@@ -85,7 +85,5 @@ pub fn not_ready(reason: &str) -> Response {
         "code": "NoLeader",
         "message": reason,
     });
-    let mut response = (StatusCode::SERVICE_UNAVAILABLE, Json(body)).into_response();
-    response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-    response
+    (StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], Json(body)).into_response()
 }

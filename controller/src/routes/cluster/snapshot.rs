@@ -8,7 +8,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::{HeaderName, header};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
 use holdfast_api::schemas::of_type;
@@ -37,16 +37,13 @@ async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> R
     app.read(query.consistency()?).await?;
     let backup = app.store.backup().await?;
     let index = backup.header.index;
-    let name = format!("attachment; filename=\"holdfast-{index}.backup\"");
     let chunks = until(backup.chunks, async move { caller.withdrawn(&app).await });
-    let mut response = Body::from_stream(chunks).into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
-    headers.insert(INDEX_HEADER, HeaderValue::from(index));
-    if let Ok(name) = HeaderValue::from_str(&name) {
-        headers.insert(header::CONTENT_DISPOSITION, name);
-    }
-    Ok(response)
+    let headers = [
+        (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
+        (INDEX_HEADER, index.to_string()),
+        (header::CONTENT_DISPOSITION, format!("attachment; filename=\"holdfast-{index}.backup\"")),
+    ];
+    Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
 /// Streams `chunks` until `end` resolves.
