@@ -46,6 +46,7 @@ use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use leaving::LeavingBackend;
 use placement::Placement;
+use serde::Serialize;
 use serde_json::Value;
 use std::mem::take;
 use std::sync::OnceLock;
@@ -223,12 +224,14 @@ fn check_executable(executable: &Value) -> Result<(), Failure> {
     if is_deeper(executable, EXECUTABLE_DEPTH_MAX) {
         return Err(Failure::invalid(FIELD, format!("has more than {EXECUTABLE_DEPTH_MAX} levels")));
     }
-    let bytes = serde_json::to_vec(executable).map_or(usize::MAX, |json| json.len());
-    if bytes > EXECUTABLE_BYTES_MAX {
-        return Err(Failure::invalid(
-            FIELD,
-            format!("is {bytes} bytes of JSON, at most {EXECUTABLE_BYTES_MAX} are allowed"),
-        ));
+    check_json_bytes(FIELD, executable, EXECUTABLE_BYTES_MAX)
+}
+
+fn check_json_bytes(field: &'static str, value: &impl Serialize, bytes_max: usize) -> Result<(), Failure> {
+    let bytes = serde_json::to_vec(value).map_or(usize::MAX, |json| json.len());
+    if bytes > bytes_max {
+        let problem = format!("is {bytes} bytes of JSON, at most {bytes_max} are allowed");
+        return Err(Failure::invalid(field, problem));
     }
     Ok(())
 }

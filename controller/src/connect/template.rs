@@ -1,7 +1,7 @@
 //! The steps specific to a connect by template, and key URLs, which can also be issued without a connect.
 
-use super::AsOf;
 use super::visitor::Visitor;
+use super::{AsOf, check_json_bytes};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::secrets::ids;
@@ -57,7 +57,7 @@ impl PlannedTemplate {
             );
             return Err(Failure::invalid("template", problem));
         };
-        visitor.check_auth_bytes(AUTH_BYTES_MAX)?;
+        check_json_bytes("auth", &visitor.auth, AUTH_BYTES_MAX)?;
         let token = KeyToken {
             key: key.clone(),
             template: self.name.clone(),

@@ -1,6 +1,6 @@
 //! A connect's end user and token. The connect fails if the user's data cannot reach the backend unchanged.
 
-use super::{AsOf, is_deeper};
+use super::{AsOf, check_json_bytes, is_deeper};
 use crate::error::Failure;
 use crate::secrets::{connection_token, ids};
 use holdfast_api::limits::USER_BYTES_MAX;
@@ -44,18 +44,7 @@ impl Visitor {
         if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
             return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
         }
-        self.check_auth_bytes(connection_token::AUTH_BYTES_MAX)
-    }
-
-    pub(super) fn check_auth_bytes(&self, bytes_max: usize) -> Result<(), Failure> {
-        let auth_bytes = serde_json::to_string(&self.auth).map_or(usize::MAX, |text| text.len());
-        if auth_bytes > bytes_max {
-            return Err(Failure::invalid(
-                "auth",
-                format!("is {auth_bytes} bytes of JSON, at most {bytes_max} are allowed"),
-            ));
-        }
-        Ok(())
+        check_json_bytes("auth", &self.auth, connection_token::AUTH_BYTES_MAX)
     }
 
     /// Rejects `user`, `auth` and `token_ttl_ms`, which a static token cannot carry.

@@ -152,25 +152,22 @@ impl Fleet {
                         .add(&pinned.key, || Ok(pinned.describe()))?;
                 }
                 fleet.read_failed_versions(view, &name, record.version)?;
-                let has_mount = record.template.launch.has_mount();
-                let needs_isolation = record.template.launch.needs_isolation();
-                let code_store = view.code_store(&record.template.launch)?;
-                let has_lost_code = match record.template.launch.code() {
+                let Template { cluster, pool, labels, launch, .. } = record.template;
+                let code_store = view.code_store(&launch)?;
+                let has_lost_code = match launch.code() {
                     Some(code) => view.files(&code.key())?.and_then(|it| it.head_id()) < Some(code.save.id),
                     None => false,
                 };
-                let kind = record.template.launch.kind();
-                let Template { cluster, pool, labels, .. } = record.template;
                 fleet.templates.push(TemplateNeeds {
                     name,
                     cluster,
                     pool,
                     labels,
-                    has_mount,
-                    needs_isolation,
+                    has_mount: launch.has_mount(),
+                    needs_isolation: launch.needs_isolation(),
                     code_store,
                     has_lost_code,
-                    kind,
+                    kind: launch.kind(),
                 });
             }
             page = view.templates(&after, SCAN_ROWS)?;

@@ -173,27 +173,24 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
     for (state, drone) in fleet.drones.values() {
         let name = &drone.name;
         let Some(files) = &drone.scheduling().condition.files else { continue };
-        if let Some(problem) = files.problem.as_ref()
-            && *state != "silent"
-        {
+        let is_heard = *state != "silent";
+        if is_heard && let Some(problem) = &files.problem {
             let message = format!("drone {name} cannot use its store for files: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
         }
-        if let Some(problem) = files.collection_problem.as_ref()
-            && *state != "silent"
-        {
+        if is_heard && let Some(problem) = &files.collection_problem {
             let message =
                 format!("drone {name} cannot delete old saves, so its store keeps growing: {problem}");
             problems.push(Finding::of(Kind::FilesStoreFailing, message));
         }
-        if !files.has_room_for(Usage::default()) && *state != "silent" {
+        if is_heard && !files.has_room_for(Usage::default()) {
             let what = if files.room_bytes == Some(0) { "space" } else { "inodes" };
             let message =
                 format!("the disk of drone {name} is short of {what}, so it stops keys whose files grow");
             let advice = "enlarge the disk, or find the large keys with `holdfast files list --sort size`";
             problems.push(Finding::of(Kind::DroneShortOfDisk, message).with_advice(advice));
         }
-        if files.lacks_watches && *state != "silent" {
+        if is_heard && files.lacks_watches {
             let message = format!(
                 "drone {name} is short of inotify watches, so saves scan large directories while their backends are stopped"
             );

@@ -16,7 +16,6 @@ use holdfast_raft_store::disk::{
     check_writable, free_bytes, has_log, is_read_only, is_write_refused, remove_leftovers,
 };
 use parking_lot::Mutex;
-use std::future::Future;
 use std::os::unix::process::CommandExt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,6 @@ use holdfast_api::FieldError;
 use holdfast_files::{DirectoryError, DirectoryUse, check_directory};
 use holdfast_logging::notify_started;
 use holdfast_raft_store::{OpenError, Opened, Store};
-use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::TcpListener;

@@ -18,7 +18,6 @@ use axum::Router;
 use axum::extract::State;
 use holdfast_api::http::{InitCluster, InitResult, NewMember};
 use holdfast_raft_store::{InitError, InitRequest, Waiting, WeakWaiting};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;

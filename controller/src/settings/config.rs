@@ -212,17 +212,6 @@ enum AuthMode {
     Forward,
 }
 
-impl AuthMode {
-    fn name(self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Owner => "owner",
-            Self::Tokens => "tokens",
-            Self::Forward => "forward",
-        }
-    }
-}
-
 /// The access mode of `/ctrl`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
@@ -263,8 +252,9 @@ fn access(
         (None, None) => default,
     };
     let mode = mode.unwrap_or(implied);
-    let unused =
-        |flag| Err(FieldError::new(flag, format!("can't be given together with --auth {}", mode.name())));
+    let value = mode.to_possible_value().unwrap_or_default();
+    let name = value.get_name();
+    let unused = |flag| Err(FieldError::new(flag, format!("can't be given together with --auth {name}")));
     match (mode, forward_url, bootstrap_file) {
         (AuthMode::None | AuthMode::Owner | AuthMode::Tokens, Some(_), _) => unused("forward-auth"),
         (AuthMode::None | AuthMode::Owner | AuthMode::Forward, _, Some(_)) => unused("bootstrap-token-file"),
