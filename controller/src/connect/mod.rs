@@ -16,11 +16,10 @@ mod held;
 mod idle;
 mod leaving;
 mod placement;
-mod shared_read;
 mod template;
 mod visitor;
 
-pub use shared_read::SharedRead;
+pub use held::SharedRead;
 pub use template::issue_key_url;
 pub use visitor::check_user;
 
@@ -366,7 +365,7 @@ impl Connect<'_> {
         let app = self.app;
         let shared = self.batch.take();
         let point = match self.template_name.clone() {
-            Some(name) => Some(self.plan.read_template(app, shared_read::read(app, shared).await?, name)?),
+            Some(name) => Some(self.plan.read_template(app, held::read(app, shared).await?, name)?),
             None if self.idempotency.is_none() => held::read_unless_free(app, &self.plan, shared).await?,
             None => None,
         };

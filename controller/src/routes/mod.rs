@@ -103,8 +103,8 @@ fn sections() -> [(&'static str, Vec<Route>); 14] {
                 snapshot::routes,
             ]),
         ),
-        ("Access tokens", of(&[access::own::routes, access::routes])),
-        ("Machines", of(&[machines::admin_routes, machines::join_routes, machines::own_routes])),
+        ("Access tokens", access::routes()),
+        ("Machines", of(&[machines::admin::routes, machines::join::routes, machines::own::routes])),
         ("This process", of(&[ready::routes, metrics::routes, openapi::routes, console::routes])),
         ("Sockets", drones::sockets::routes()),
     ]

@@ -1,10 +1,9 @@
-//! Access tokens: creating, listing and revoking them.
-
-pub mod own;
+//! Access tokens: creating, listing and revoking them, and showing the caller's own permissions.
 
 use crate::app::App;
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write, encode_cursor};
+use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
@@ -13,7 +12,9 @@ use crate::secrets::ids;
 use crate::settings::config::Access;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
+use holdfast_api::access_tokens::{
+    AccessInfo, AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken,
+};
 use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::AccessTokenName;
@@ -39,6 +40,9 @@ fn info(token: AccessTokenRecord, now_ms: u64) -> AccessTokenInfo {
 
 pub fn routes() -> Vec<Route> {
     vec![
+        Operation::get("/ctrl/access", "getAccess", "Get the caller's permissions")
+            .answers::<AccessInfo>("The caller's permissions.")
+            .serve(Users::All, access),
         Operation::get("/ctrl/tokens", "listAccessTokens", "List the access tokens")
             .paged()
             .answers::<AccessTokenPage>("Sorted by name, without secrets.")
@@ -55,6 +59,21 @@ pub fn routes() -> Vec<Route> {
             .refuses(409, "`ChangeUnsafe`: no administrator would be left.")
             .serve(Users::Admins, revoke),
     ]
+}
+
+async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
+    let auth = match &app.settings.access {
+        Access::Open | Access::Owner => "none",
+        Access::Forward(_) => "forward",
+        Access::Tokens { .. } => "tokens",
+    };
+    let token = caller.token();
+    Json(AccessInfo {
+        auth: auth.to_owned(),
+        name: token.map(|token| token.name.clone()),
+        grant: token.map(|token| token.grant.clone()),
+        templates: caller.templates().map(<[_]>::to_vec),
+    })
 }
 
 async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTokenPage>, Failure> {

@@ -1,12 +1,8 @@
 //! The machines of `holdfast init` and `holdfast join`. [`holdfast_joining`] shows the steps of a join.
 
-mod admin;
-mod join;
-mod own;
-
-pub use admin::routes as admin_routes;
-pub use join::routes as join_routes;
-pub use own::routes as own_routes;
+pub mod admin;
+pub mod join;
+pub mod own;
 
 use crate::app::App;
 use crate::error::Failure;
