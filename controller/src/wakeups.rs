@@ -82,29 +82,22 @@ impl Wakeups {
         self.backends.subscribe()
     }
 
-    fn tell_changed_backends(&self, effects: &[Wakeup]) {
-        if self.backends.receiver_count() == 0 {
-            return;
-        }
-        for effect in effects {
-            let changed = match effect {
-                Wakeup::Backend { backend_id } => Some(Arc::from(backend_id.as_str())),
-                Wakeup::Everything => None,
-                _ => continue,
-            };
-            let _ = self.backends.send(changed);
-        }
-    }
-
     /// Subscribes to key renewals. They arrive only while someone has asked the store to report them.
     pub fn renewals(&self) -> broadcast::Receiver<Arc<Renewal>> {
         self.renewals.subscribe()
     }
 
-    fn tell_renewals(&self, effects: &[Wakeup]) {
+    /// Sends the changed backends and the renewals among `effects` to their channels.
+    fn broadcast(&self, effects: &[Wakeup]) {
+        let follows_backends = self.backends.receiver_count() > 0;
         for effect in effects {
-            if let Wakeup::Renewed(renewal) = effect {
-                let _ = self.renewals.send(Arc::new(renewal.clone()));
+            match effect {
+                Wakeup::Backend { backend_id } if follows_backends => {
+                    _ = self.backends.send(Some(Arc::from(backend_id.as_str())));
+                }
+                Wakeup::Everything => _ = self.backends.send(None),
+                Wakeup::Renewed(renewal) => _ = self.renewals.send(Arc::new(renewal.clone())),
+                _ => {}
             }
         }
     }
@@ -122,8 +115,7 @@ impl Wakeups {
 
     /// Wakes the subscribers of every topic that `effects` touch.
     pub fn wake(&self, effects: &[Wakeup]) {
-        self.tell_changed_backends(effects);
-        self.tell_renewals(effects);
+        self.broadcast(effects);
         let topics = self.topics.lock();
         if topics.is_empty() {
             return;
