@@ -1,14 +1,14 @@
 //! The steps specific to a connect by template, and key URLs, which can also be issued without a connect.
 
-use super::AsOf;
 use super::visitor::Visitor;
+use super::{AsOf, check_json_bytes};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::key_url::KeyToken;
+use holdfast_api::KeyConfig;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
-use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{TemplateReads, TemplateRecord};
@@ -57,7 +57,7 @@ impl PlannedTemplate {
             );
             return Err(Failure::invalid("template", problem));
         };
-        visitor.check_auth_bytes(AUTH_BYTES_MAX)?;
+        check_json_bytes("auth", &visitor.auth, AUTH_BYTES_MAX)?;
         let token = KeyToken {
             key: key.clone(),
             template: self.name.clone(),
@@ -70,7 +70,7 @@ impl PlannedTemplate {
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);
-        let key_url = url.map_err(|error| Failure::new(ApiErrorKind::InvalidRequest, error.to_string()))?;
+        let key_url = url.map_err(|error| Failure::bad_request(error.to_string()))?;
         Ok(KeyUrlInfo { key_url, expires_at: token.expires_at_ms })
     }
 }

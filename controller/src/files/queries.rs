@@ -3,7 +3,8 @@
 
 use super::confirmed;
 use super::status::{awaited_drones, held_by};
-use crate::app::{App, Consistency};
+use crate::app::{APPLY_DEADLINE, App, Consistency};
+use crate::blocking::read_state;
 use crate::error::Failure;
 use holdfast_api::backend::message;
 use holdfast_api::files_record::{
@@ -28,7 +29,6 @@ use tokio::time::timeout;
 
 /// Most keys read for a reply. The reply samples them at random, so failing keys cannot starve the others.
 const CHOICE_MAX: usize = 4096;
-const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 /// How long a small save waits for the replicas, while it holds one of the session's query slots.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
 /// Limits the concurrent state scans of all drones' queries.
@@ -300,11 +300,11 @@ impl QueryingDrone {
     ) -> Result<T, FilesFailure> {
         let permit = SCANS.acquire().await;
         let caller = self.clone();
-        let scanned = tokio::task::spawn_blocking(move || {
+        let scanned = read_state(move || {
             let _permit = permit;
             read(&caller, &caller.app.store.local())
         });
-        scanned.await.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))).map_err(failed)
+        scanned.await.map_err(failed)
     }
 
     fn unsaved(&self, point: &ReadPoint) -> Result<Vec<KeyFiles>, StateError> {

@@ -1,25 +1,25 @@
 //! The host names of keys.
 
-use super::keys::{check_files_owner, check_key, check_key_access};
+use super::keys::{check_files_owner, check_key_access, check_start_fields};
 use crate::app::{App, Consistency};
 use crate::certificates::CertificateReader;
 use crate::error::{Failure, shortened};
-use crate::http::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{NO_TEMPLATE, Operation, Route, UPDATED};
+use crate::http::paging::Cursors;
 use crate::http::responses::{Replayable, Updated, scan, update};
-use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::settings::key_hosts;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{HostPage, KeyHost, belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::host_name;
-use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
-use holdfast_api::names::{check_name, check_text};
-use holdfast_api::schemas::{HostName, Namespace};
-use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
+use holdfast_api::limits::{KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::check_text;
+use holdfast_api::schemas::HostName;
 use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::hosts::{HostReads, HostRecord};
@@ -37,11 +37,7 @@ pub fn routes() -> Vec<Route> {
     const WHO: &str = "A `connect` token may do so only if the template has `\"hosts\": true`.";
     vec![
         Operation::get("/ctrl/hosts", "listHosts", "List the host names of keys")
-            .query(
-                "namespace",
-                Namespace::schema(),
-                "Filter by namespace; by default all visible to the caller.",
-            )
+            .filters_by_namespace()
             .paged()
             .answers::<HostPage>("Sorted by host name.")
             .checks_templates()
@@ -97,13 +93,12 @@ fn check_unreserved<'a>(host: &str, clusters: impl IntoIterator<Item = &'a Strin
 }
 
 fn check_may_change(caller: &Caller, name: &str, template: Option<&Template>) -> Result<(), Failure> {
-    let is_admin = caller.token().is_none_or(|token| token.grant.role == AccessRole::Admin);
-    if is_admin || template.is_some_and(|template| template.allows_hosts) {
+    if caller.is_admin() || template.is_some_and(|template| template.allows_hosts) {
         return Ok(());
     }
     let message =
         format!("host names need an administrator, unless the template {name:?} has \"hosts\": true");
-    Err(Failure::new(ApiErrorKind::Forbidden, message))
+    Err(Failure::forbidden(message))
 }
 
 fn sees(caller: &Caller, host: &HostRecord) -> bool {
@@ -118,15 +113,12 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     }
     let limit = query.limit()?;
     // Cursors are encrypted, since they may name a host that the caller cannot see.
-    let secret = app.cluster().await?.token_secret;
-    let after = match query.cursor()? {
-        Some(sealed) => unseal_position(&secret, &sealed).ok_or_else(bad_cursor)?,
-        None => String::new(),
-    };
+    let cursors = Cursors::new(&app, true).await?;
+    let after = cursors.position(query.cursor()?)?.unwrap_or_default();
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let certificates = CertificateReader::new(&point.view, point.now_ms)?;
-        let is_filtered = namespace.is_some() || caller.namespace().is_some() || caller.templates().is_some();
+        let is_filtered = namespace.is_some() || caller.is_restricted();
         let wanted = if is_filtered { ROWS_READ_MAX } else { limit };
         let rows = point.view.hosts(&after, wanted)?;
         let mut last = if rows.len() == wanted { rows.last().map(|(host, _)| host.clone()) } else { None };
@@ -145,9 +137,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
                 break;
             }
         }
-        let sealed = last.map(|host| seal_position(&secret, &host)).transpose();
-        let sealed = sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
-        Ok(HostPage { hosts, next_cursor: sealed.as_deref().map(encode_cursor) })
+        Ok(HostPage { hosts, next_cursor: cursors.next_cursor(last)? })
     });
     Ok(Json(page.await?))
 }
@@ -155,9 +145,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let KeyHost { host, name, namespace, tag, template, public, .. } = write.json()?;
     let host = normalised(&host)?;
-    check_key(&name, &namespace)?;
-    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
-    check_name("template", &template)?;
+    check_start_fields(&name, &namespace, &tag, &template)?;
     caller.check_namespace(&namespace)?;
     caller.check_start(&app, &template).await?;
     let key = KeyConfig { name, namespace, tag };

@@ -11,22 +11,21 @@ pub mod watch;
 use crate::app::App;
 use crate::error::Failure;
 use crate::health::key_status::{crashes, shown_pin, why_not_running};
-use crate::http::args::{QueryArgs, Write, bad_cursor, encode_cursor};
+use crate::http::args::{QueryArgs, Write, bad_cursor};
 use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
+use crate::http::paging::{Cursors, filtered_page};
 use crate::http::prefix_search::{Position, keys_after, keys_page};
 use crate::http::responses::{Updated, scan, started_from, update};
 use crate::key_feed::KeyFilter;
 use crate::routes::backends;
-use crate::secrets::connection_token::{seal_position, unseal_position};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
-use holdfast_api::names::check_text;
-use holdfast_api::schemas::{Name, Namespace};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
+use holdfast_api::names::{check_name, check_text};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::{KeyHolder, KeyReads, NamedKey};
@@ -43,7 +42,6 @@ use holdfast_state::templates::{KeyVersionReads, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use utoipa::PartialSchema;
 
 /// Separates namespace and name in a cursor. Neither can contain it.
 const SEPARATOR: char = '\0';
@@ -127,8 +125,7 @@ pub fn routes() -> Vec<Route> {
             "getKeyStatus",
             "Get why a key is not running, and its last backends",
         )
-        .required_query("name", Name::schema(), "The key's name.")
-        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .of_any_key()
         .reads()
         .answers::<KeyStatus>("Also for a key that is free, or was never used.")
         .checks_templates()
@@ -155,33 +152,18 @@ fn visible_keys<R: ReadState>(
     caller: &Caller,
     namespace: Option<&str>,
     prefix: &str,
-    mut cursor: Option<Position>,
+    cursor: Option<Position>,
     limit: usize,
 ) -> Result<(Vec<NamedKey>, Option<Position>), StateError> {
-    let read = |cursor: &Option<Position>, limit| keys_after(view, namespace, prefix, cursor.as_ref(), limit);
     if caller.templates().is_none() {
-        return read(&cursor, limit);
+        return keys_after(view, namespace, prefix, cursor.as_ref(), limit);
     }
-    let mut found: Vec<NamedKey> = Vec::new();
-    for _ in 0..backends::PAGES_READ_MAX {
-        let (rows, next) = read(&cursor, LIST_LIMIT_MAX)?;
-        for key in rows {
-            let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
-            if !caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())) {
-                continue;
-            }
-            if found.len() == limit {
-                let last = found.last().map(|key| (key.namespace.clone(), key.name.clone()));
-                return Ok((found, last));
-            }
-            found.push(key);
-        }
-        cursor = next;
-        if cursor.is_none() {
-            break;
-        }
-    }
-    Ok((found, cursor))
+    let read = |cursor: Option<&Position>| keys_after(view, namespace, prefix, cursor, LIST_LIMIT_MAX);
+    let is_visible = |key: &NamedKey| {
+        let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
+        Ok(caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())))
+    };
+    filtered_page(cursor, limit, read, is_visible, |key| (key.namespace.clone(), key.name.clone()))
 }
 
 /// Lists the held keys, by default in all visible namespaces. A watch can resume from the page's `index`.
@@ -189,14 +171,9 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let KeyFilter { namespace, prefix } = filter_in_query(&caller, &query)?;
     let limit = query.limit()?;
     // Encrypt the cursors of restricted tokens, since a cursor may name a key that they cannot see.
-    let is_restricted = caller.templates().is_some() || caller.is_for_locks();
-    let secret = if is_restricted { Some(app.cluster().await?.token_secret) } else { None };
-    let cursor = match query.cursor()? {
+    let cursors = Cursors::new(&app, caller.templates().is_some() || caller.is_for_locks()).await?;
+    let cursor = match cursors.position(query.cursor()?)? {
         Some(text) => {
-            let text = match &secret {
-                Some(secret) => unseal_position(secret, &text).ok_or_else(bad_cursor)?,
-                None => text,
-            };
             let (namespace, name) = text.split_once(SEPARATOR).ok_or_else(bad_cursor)?;
             Some((namespace.to_owned(), name.to_owned()))
         }
@@ -220,40 +197,44 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
             .filter(|key| !caller.is_for_locks() || key.record.backend_id().is_none())
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
-        let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
-        if let (Some(secret), Some(next)) = (&secret, &mut next) {
-            *next = seal_position(secret, next)
-                .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
-        }
-        Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
+        let next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
+        Ok(KeyPage { keys: rows, next_cursor: cursors.next_cursor(next)?, index: Some(index) })
     });
     Ok(Json(page.await?))
 }
 
-/// Parses the query's `namespace` and `prefix`, and checks that the caller may use the namespace.
-pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
-    let namespace = query.text("namespace")?.or(caller.namespace());
-    if let Some(namespace) = namespace {
-        check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
-        caller.check_namespace(namespace)?;
-    }
-    let prefix = query.text("prefix")?.unwrap_or_default();
-    check_text("prefix", prefix, KEY_NAME_BYTES_MAX)?;
-    Ok(KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() })
+/// Parses the query's `namespace`, by default the caller's, and checks that the caller may use it.
+pub fn namespace_in_query(caller: &Caller, query: &QueryArgs) -> Result<Option<String>, Failure> {
+    let Some(namespace) = query.text("namespace")?.or(caller.namespace()) else { return Ok(None) };
+    check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
+    caller.check_namespace(namespace)?;
+    Ok(Some(namespace.to_owned()))
 }
 
-pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
+/// Parses the query's `prefix` and its [namespace](namespace_in_query).
+pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
+    let namespace = namespace_in_query(caller, query)?;
+    let prefix = query.text("prefix")?.unwrap_or_default();
+    check_text("prefix", prefix, KEY_NAME_BYTES_MAX)?;
+    Ok(KeyFilter { namespace, prefix: prefix.to_owned() })
+}
+
+fn key_in_query(query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
-    let namespace = query.text("namespace")?.unwrap_or_default();
-    check_key(name, namespace)?;
-    Ok((namespace.to_owned(), name.to_owned()))
+    key_of(name, query.text("namespace")?.unwrap_or_default())
 }
 
 /// Parses the key in the query, and checks that the caller may use its namespace.
 pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
-    let (namespace, name) = key_in_query(query)?;
-    caller.check_namespace(&namespace)?;
-    Ok(KeyConfig { name, namespace, tag: String::new() })
+    let key = key_in_query(query)?;
+    caller.check_namespace(&key.namespace)?;
+    Ok(key)
+}
+
+/// Validates a key's name and namespace, and returns the key without a tag.
+pub fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
+    check_key(name, namespace)?;
+    Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
 }
 
 pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
@@ -263,6 +244,13 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
     check_text("name", name, KEY_NAME_BYTES_MAX)?;
     check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
     Ok(())
+}
+
+/// Validates the key and the template of a request that starts the key, at once or later.
+pub fn check_start_fields(name: &str, namespace: &str, tag: &str, template: &str) -> Result<(), Failure> {
+    check_key(name, namespace)?;
+    check_text("tag", tag, KEY_TAG_BYTES_MAX)?;
+    Ok(check_name("template", template)?)
 }
 
 /// Refuses a key of another namespace, or of a template that the caller may not use.
@@ -281,15 +269,22 @@ pub fn check_key_access<R: ReadState>(
     templates.extend(view.last_backend(key)?.map(|(_, last)| last.template.map(|from| from.name)));
     let files = view.files(key)?.filter(|files| !files.is_deleted());
     templates.extend(files.and_then(|files| files.checkpoints.template).map(Some));
-    templates.extend(view.key_rules(namespace, name)?.keep.map(|keep| Some(keep.template)));
-    templates.extend(view.alarm(namespace, name)?.map(|alarm| Some(alarm.template)));
-    for host in view.key_settings(namespace, name)?.hosts {
-        templates.extend(view.host(&host)?.map(|host| Some(host.template)));
-    }
+    templates.extend(starting_templates(view, key)?.into_iter().map(Some));
     if templates.iter().all(|template| caller.may_use(template.as_deref())) {
         return Ok(());
     }
     Err(Failure::new(ApiErrorKind::KeyHeld, "the key belongs to another template or program"))
+}
+
+/// Returns the templates from which the key's keep-running rule, alarm and host names start it.
+pub fn starting_templates<R: ReadState>(view: &View<R>, key: &KeyConfig) -> Result<Vec<String>, StateError> {
+    let KeyConfig { namespace, name, .. } = key;
+    let mut templates = Vec::from_iter(view.key_rules(namespace, name)?.keep.map(|keep| keep.template));
+    templates.extend(view.alarm(namespace, name)?.map(|alarm| alarm.template));
+    for host in view.key_settings(namespace, name)?.hosts {
+        templates.extend(view.host(&host)?.map(|host| host.template));
+    }
+    Ok(templates)
 }
 
 /// Fails if the key's files belong to another template, so that starts from `template` would fail.
@@ -307,8 +302,7 @@ pub fn check_files_owner<R: ReadState>(
 }
 
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
-    let (namespace, name) = key_in_query(&query)?;
-    caller.check_namespace(&namespace)?;
+    let KeyConfig { namespace, name, .. } = named_key(&caller, &query)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
     if caller.is_for_locks() && record.backend_id().is_some() {
@@ -329,13 +323,11 @@ async fn status(
     caller: Caller,
     query: QueryArgs,
 ) -> Result<Json<KeyStatus>, Failure> {
-    let (namespace, name) = key_in_query(&query)?;
-    caller.check_namespace(&namespace)?;
+    let key = named_key(&caller, &query)?;
     let point = app.read(query.consistency()?).await?;
     let drones = app.drone_list().await?;
     let status = scan(move || {
         let view = &point.view;
-        let key = KeyConfig { name, namespace, tag: String::new() };
         let held = view.key(&key.namespace, &key.name)?;
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
         let alarm = shown_alarm(view, &key.namespace, &key.name)?;
@@ -374,7 +366,7 @@ async fn set_renewal(State(app): State<App>, write: Write, allow: bool) -> Updat
 }
 
 async fn revoke(State(app): State<App>, query: QueryArgs, write: Write) -> Updated {
-    let (namespace, name) = key_in_query(&query)?;
+    let KeyConfig { namespace, name, .. } = key_in_query(&query)?;
     write.no_body()?;
     update(&app, Command::RevokeKey { namespace, name }, write).await
 }

@@ -1,12 +1,8 @@
 //! The machines of `holdfast init` and `holdfast join`. [`holdfast_joining`] shows the steps of a join.
 
-mod admin;
-mod join;
-mod own;
-
-pub use admin::routes as admin_routes;
-pub use join::routes as join_routes;
-pub use own::routes as own_routes;
+pub mod admin;
+pub mod join;
+pub mod own;
 
 use crate::app::App;
 use crate::error::Failure;
@@ -31,8 +27,7 @@ const NO_AUTHORITY: &str =
 /// Returns the digest of the join token or machine token that authenticated the request.
 fn digest_of(caller: &Caller) -> Result<String, Failure> {
     let digest = caller.machine.as_ref().map(|machine| machine.digest.clone());
-    digest
-        .ok_or_else(|| Failure::new(ApiErrorKind::Forbidden, "machines need controllers with --auth tokens"))
+    digest.ok_or_else(|| Failure::forbidden("machines need controllers with --auth tokens"))
 }
 
 async fn authority(app: &App) -> Result<AuthorityDir, Failure> {
