@@ -7,7 +7,6 @@ use super::evidence::Suspects;
 use crate::disk::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::inherited::orphans::guards;
 use crate::resources::ports::with_port_lock;
-use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
 use holdfast_guard::hunt::{Hunt, end_child, hidden_children};
 use holdfast_guard::processes::{self, Process};
@@ -85,11 +84,11 @@ impl ChildRegistry {
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes whose environment names `backend`, and orphans that name no backend. Spares those
-    /// older than `since`, the guard's start. Returns true if it found any. After an error more may be left.
-    pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
+    /// Kills the processes whose `HOLDFAST_BACKEND_DIR` is `mark`, and orphans that name no backend. Spares
+    /// those older than `since`, the guard's start. Returns true if it found any. An error may leave some.
+    pub(super) fn hunt(&self, mark: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
-        Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
+        Ok(self.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), mark, since)? || found_hidden)
     }
 
     /// Kills the leftover children that `/proc` hides, and returns true if there were any.
@@ -162,23 +161,6 @@ impl ChildRegistry {
     }
 }
 
-/// Returns a process's mark, its `HOLDFAST_BACKEND_DIR`. A backend whose journal has no data id was started
-/// without a mark, so its processes are matched by backend id and fencing token.
-fn mark_of(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<Option<Vec<u8>>> {
-    let (mark, has) = (processes::variable(pid, ENV_BACKEND_DIR)?, |name, value: &str| {
-        processes::variable(pid, name).map(|found| found.as_deref() == Some(value.as_bytes()))
-    });
-    if mark.is_none()
-        && has("SESSION_BACKEND_ID", backend)?
-        && let Content::Bytes(journal) = dirs.look(backend)?.journal
-        && let Ok(Record { data_id: None, token, .. }) = Record::decode(&journal)
-        && has("SESSION_BACKEND_FENCING_TOKEN", &token.to_string())?
-    {
-        return Ok(Some(dirs.mark(backend).into_bytes()));
-    }
-    Ok(mark)
-}
-
 /// Compares two marks, the work directories by which processes name their backend. Returns `Some(true)` if
 /// `found` is at or below `own`, `Some(false)` if it is another backend's on this drone, or else `None`.
 fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
@@ -214,7 +196,7 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
             if process.zombie {
                 return Ok(false);
             }
-            let found = mark_of(process.pid, &dirs, &id)?;
+            let found = processes::variable(process.pid, ENV_BACKEND_DIR)?;
             let is_left = found.is_some_and(|found| is_own_mark(&found, &mark) == Some(true))
                 || is_of_guard(process.pid, &dirs, &id)?;
             if is_left {
@@ -350,32 +332,6 @@ mod tests {
         assert_eq!(is_own("/data/backends/other/work"), Some(false));
         // Of no backend: it counts as unmarked.
         assert_eq!((is_own("/elsewhere"), is_own("")), (None, None));
-    }
-
-    #[tokio::test]
-    async fn what_a_dead_guard_of_8c4fa31_has_left_is_found_by_id_and_token() {
-        let _alone = ONE_HUNTER.lock().await;
-        let dir = tempfile::tempdir().unwrap();
-        let dirs = crate::DataDir::open(dir.path()).unwrap().backends();
-        // As that commit wrote it.
-        let json = r#"{"boot_id":"b","backend":"ba-of-8c4fa31","key":{"name":"k","namespace":"","tag":""},"token":5,"address":"127.0.0.1:9","soft_boot_ms":1,"hard_boot_ms":2}"#;
-        let journal = serde_json::from_str::<Record>(json).unwrap().encode().unwrap();
-        std::fs::write(dirs.create("ba-of-8c4fa31").unwrap().dir.join("journal"), journal).unwrap();
-        let [mut own, mut of_another_cluster] = ["5", "6"].map(|token| {
-            let env = [("SESSION_BACKEND_ID", "ba-of-8c4fa31"), ("SESSION_BACKEND_FENCING_TOKEN", token)];
-            std::process::Command::new("sleep")
-                .arg("30")
-                .envs(env)
-                .env_remove(ENV_BACKEND_DIR)
-                .spawn()
-                .unwrap()
-        });
-        kill_leftovers(dirs, "ba-of-8c4fa31".to_owned()).await;
-        let ended = [&mut own, &mut of_another_cluster].map(|child| child.try_wait().unwrap().is_some());
-        for mut child in [own, of_another_cluster] {
-            let _ = (child.kill(), child.wait());
-        }
-        assert_eq!(ended, [true, false]);
     }
 
     /// A watchdog must kill the container before it exits. The programs here only imitate it and its guard.

@@ -132,9 +132,10 @@ impl<'a> HeldProcesses<'a> {
             Contained::NamespaceByPid(init_pid) => self.poll_namespace(init_pid).await,
             Contained::NamespaceGone => {}
             Contained::Unknown | Contained::Tree => {
-                let (family, dirs, since) = (self.family.clone(), self.dirs.clone(), self.since);
-                let backend = self.backend.to_owned();
-                hunt_down(self.backend, move || family.hunt(&dirs, &backend, since)).await;
+                let family = self.family.clone();
+                let mark = self.dirs.mark(self.backend);
+                let since = self.since;
+                hunt_down(self.backend, move || family.hunt(&mark, since)).await;
             }
         }
         if may_miss { Left::Unknown } else { Left::Nothing }
