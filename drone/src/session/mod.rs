@@ -439,10 +439,7 @@ impl Session {
                     latest_probe.send_replace(id);
                 }
                 Ok(message) => {
-                    if matches!(
-                        message,
-                        MessageToDrone::RenewKeysResponse(_) | MessageToDrone::RenewKeyResponse(_)
-                    ) {
+                    if matches!(message, MessageToDrone::RenewKeysResponse(_)) {
                         self.renewal_wait.lock().answered(self.clock.now_ms());
                     }
                     if !self.tell(SessionEvent::Message { session: self.session, message }).await {

@@ -103,9 +103,7 @@ impl Backlog {
         match message {
             // Drop a renewal request while the link is jammed. The agent retries it.
             MessageFromDrone::RenewKeys(_) if self.queue.is_jammed(now) => {}
-            MessageFromDrone::Heartbeat(_)
-            | MessageFromDrone::RenewKey(_)
-            | MessageFromDrone::RenewKeys(_) => {
+            MessageFromDrone::Heartbeat(_) | MessageFromDrone::RenewKeys(_) => {
                 self.urgent
                     .extend(frame(&message).inspect(|frame| self.queue.count_urgent(frame.len(), now)));
             }

@@ -167,11 +167,8 @@ impl Agent {
                 }
             }
             MessageToDrone::RenewKeysResponse(response) => self.renewed(response, now),
-            MessageToDrone::RenewKeyResponse(response) => {
-                let key =
-                    RenewedKey { backend: response.backend, deadlines: response.deadlines, refused: None };
-                self.renewed(RenewKeysResponse { keys: vec![key] }, now);
-            }
+            // This answers `RenewKey`, which only Plane's drones send.
+            MessageToDrone::RenewKeyResponse(_) => {}
             MessageToDrone::AckDraining {} => self.say_draining_at = None,
             MessageToDrone::AckActivity { activity_id, again } => {
                 self.activity.acknowledged(activity_id, &again, now);
