@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation, Record};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_api::{KeyConfig, TerminationKind};
-use holdfast_drone::{BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, Runtime, Supervised};
+use holdfast_drone::{AgentLink, BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, Runner, Supervised};
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -16,14 +16,9 @@ struct Panicking {
     now: Arc<Notify>,
 }
 
-impl Runtime for Panicking {
-    fn run(
-        &self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        let (run, now) = (self.inner.run(spec, desired, observations), Arc::clone(&self.now));
+impl Runner for Panicking {
+    fn run(&self, spec: BackendSpec, agent: AgentLink) -> BoxFuture<'static, ()> {
+        let (run, now) = (self.inner.run(spec, agent), Arc::clone(&self.now));
         Box::pin(async move {
             tokio::select! {
                 () = run => {}
@@ -32,31 +27,8 @@ impl Runtime for Panicking {
         })
     }
 
-    fn adopt(
-        &self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        self.inner.adopt(id, link, desired, observations)
-    }
-
-    fn contains(&self) -> bool {
-        self.inner.contains()
-    }
-
-    fn output(&self, backend: &str, lines: usize, follow: bool) -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
-        self.inner.output(backend, lines, follow)
-    }
-
-    fn exec(
-        &self,
-        backend: &str,
-        request: holdfast_api::exec::ExecRequest,
-        streams: holdfast_drone::CommandStreams,
-    ) -> BoxFuture<'static, std::io::Result<holdfast_drone::RunningCommand>> {
-        self.inner.exec(backend, request, streams)
+    fn adopt(&self, id: String, link: Link, agent: AgentLink) -> BoxFuture<'static, ()> {
+        self.inner.adopt(id, link, agent)
     }
 
     fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
@@ -111,10 +83,10 @@ async fn the_exec_of_a_guard_that_hangs_holds_up_nothing() {
     let (data_dir, program) = (DataDir::open(&dir.path().join("data")).unwrap(), dir.path().join("program"));
     let (clock, _leased, began) =
         (DroneClock::start(), common::leased_program(&program), std::time::Instant::now());
-    let mut runtime = ProcessRuntime::new(clock, data_dir.backends()).unwrap();
+    let mut runtime = ProcessRuntime::new(data_dir.backends()).unwrap();
     runtime.guard_program = program;
     let ((wanted, desired), (sender, mut observations)) = (watch::channel(first(clock)), mpsc::channel(16));
-    tokio::spawn(runtime.run(spec("ba-no-exec"), desired, sender));
+    tokio::spawn(runtime.run(spec("ba-no-exec"), AgentLink { clock, desired, observations: sender }));
     assert_eq!(observations.recv().await, Some(Observation::Starting));
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     wanted.send_modify(|desired| desired.end = Some(TerminationKind::Hard));
@@ -128,7 +100,7 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let clock = DroneClock::start();
-    let mut inner = ProcessRuntime::new(clock, data_dir.backends()).unwrap();
+    let mut inner = ProcessRuntime::new(data_dir.backends()).unwrap();
     inner.guard_program = DRONE.into();
     let mut last = Observation::MayBeLeft;
     if is_root() {
@@ -136,15 +108,16 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
         inner.contains = true;
         last = Observation::Gone;
     }
+    let contained = inner.contains;
     let now = Arc::new(Notify::new());
     let runtime = Supervised::new(Arc::new(Panicking { inner, now: Arc::clone(&now) }));
     let (_sender, desired) = watch::channel(first(clock));
     let (sender, mut observations) = mpsc::channel(16);
     let backend = "ba-unwatched";
     let spec = spec(backend);
-    let record = Record { contained: runtime.contains(), ..earlier_record(backend, spec.address.port()) };
+    let record = Record { contained, ..earlier_record(backend, spec.address.port()) };
     data_dir.backends().create_backend(&record).unwrap();
-    let task = tokio::spawn(runtime.run(spec, desired, sender));
+    let task = tokio::spawn(runtime.run(spec, AgentLink { clock, desired, observations: sender }));
     while soon("it starts", observations.recv()).await.unwrap() != Observation::Started {}
     populated(backend, 2).await;
     now.notify_one();

@@ -6,7 +6,8 @@ use crate::backend_socket::{BackendSocket, Members, SavesFiles, SocketServices};
 use crate::channels::event::Event;
 use crate::inherited::adopt::reach;
 use crate::probes::prober::Prober;
-use crate::runtime::BackendSpec;
+use crate::runtime::agent_link::AgentLink;
+use crate::runtime::{BackendSpec, Runner};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Input, Observation, Spawn};
@@ -39,7 +40,7 @@ impl EventLoop {
             connecting.abort();
         }
         let events = self.events.clone();
-        let kill_leftovers = self.runtime.kill_leftovers(backend.clone());
+        let kill_leftovers = self.runner.kill_leftovers(backend.clone());
         self.unexamined.remove(&backend);
         tokio::spawn(async move {
             let left = kill_leftovers.await;
@@ -71,10 +72,8 @@ impl EventLoop {
             code_dir: None,
             socket: Some(socket),
         };
-        let (desired_sender, desired) = watch::channel(desired);
-        let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
-        let run = self.runtime.run(spec, desired, sender);
-        self.desired.insert(backend.clone(), desired_sender);
+        let (agent, observations) = self.open_agent_link(&backend, desired);
+        let run = self.runner.run(spec, agent);
         self.spawn_supervisor(backend, watched, run, before_ready, observations);
     }
 
@@ -87,15 +86,21 @@ impl EventLoop {
                 None => Members::BelowGuard(link.process.pid()),
             });
         }
-        let (desired_sender, desired) = watch::channel(desired);
-        let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
-        let mut run = self.runtime.adopt(backend.clone(), link, desired, sender);
+        let (agent, observations) = self.open_agent_link(&backend, desired);
+        let mut run = self.runner.adopt(backend.clone(), link, agent);
         // The runtime assumes that the guard already has the initial value of `desired`. Poll the future
         // once, so that it reads that value before it can change.
         let over = (&mut run).now_or_never().is_some();
-        self.desired.insert(backend.clone(), desired_sender);
         let run = if over { Box::pin(async {}) } else { run };
         self.spawn_supervisor(backend, watched, run, None, observations);
+    }
+
+    /// Creates a backend's channels. Returns the runtime's ends, and the receiver of its observations.
+    fn open_agent_link(&mut self, backend: &str, first: Desired) -> (AgentLink, mpsc::Receiver<Observation>) {
+        let (sender, desired) = watch::channel(first);
+        self.desired.insert(backend.to_owned(), sender);
+        let (observations, receiver) = mpsc::channel(OBSERVATIONS_MAX);
+        (AgentLink { clock: self.clock, desired, observations }, receiver)
     }
 
     fn spawn_supervisor(

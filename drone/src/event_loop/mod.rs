@@ -13,7 +13,7 @@ use crate::backend_socket::{AlarmLink, BackendSocket};
 use crate::channels::event::Event;
 use crate::disk::data_dir::{BackendsDir, DataDir};
 use crate::exec::Commands;
-use crate::files::{BackendWatch, FilesKeeper};
+use crate::files::{BackendWatch, FilesKeeper, WithFiles};
 use crate::inherited::adopt::Link;
 use crate::inherited::orphans;
 use crate::logs::log_readers::LogReaders;
@@ -23,6 +23,7 @@ use crate::probes::prober::Prober;
 use crate::reporting::condition::Checks;
 use crate::resources::ports::Ports;
 use crate::runtime::Runtime;
+use crate::runtime::supervised::Supervised;
 use crate::session::Holdings;
 use boot_timer::AsyncBootTimer;
 use holdfast_agent::{Agent, Boot, Desired, DroneClock, Effect, Input, Start};
@@ -76,6 +77,8 @@ pub struct EventLoop {
     data_dir: Arc<DataDir>,
     dirs: BackendsDir,
     runtime: Arc<dyn Runtime>,
+    /// Runs backends on `runtime`, with their files.
+    runner: Supervised,
     events: mpsc::Sender<Event>,
     agent: Agent,
     /// The effects from the agent's creation, carried out when the loop starts.
@@ -119,12 +122,13 @@ impl EventLoop {
     pub fn new(
         clock: DroneClock,
         data_dir: Arc<DataDir>,
-        runtime: Arc<dyn Runtime>,
+        backends: WithFiles,
         ip: IpAddr,
         events: mpsc::Sender<Event>,
         incarnation: &str,
         boot: Boot,
     ) -> Result<Self, EventLoopError> {
+        let WithFiles { inner: runtime, keeper: files } = backends.clone();
         let dirs = data_dir.backends();
         let start = Start {
             clock,
@@ -151,6 +155,7 @@ impl EventLoop {
             output: None,
             dirs,
             runtime,
+            runner: Supervised::new(Arc::new(backends)),
             events,
             agent,
             first,
@@ -167,16 +172,11 @@ impl EventLoop {
             polled: BTreeMap::new(),
             is_polling: false,
             tidying: Arc::default(),
-            files: None,
+            files,
             unexamined: HashMap::new(),
             is_stopping: false,
             is_hurried: false,
         })
-    }
-
-    /// Sets the files keeper, which is notified of sessions and backends. `None` if there is no store.
-    pub fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
-        Self { files, ..self }
     }
 
     pub fn with_exec(self, is_allowed: bool) -> Self {

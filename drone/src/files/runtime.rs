@@ -10,23 +10,20 @@ use super::usage_watch::UsageWatch;
 use super::worker::KeyWorker;
 use super::working_copies::DATA;
 use crate::inherited::adopt::Link;
-use crate::logs::output_reader::Output;
-use crate::runtime::command::{CommandStreams, RunningCommand};
+use crate::runtime::agent_link::AgentLink;
 use crate::runtime::throttled_start::run_throttled;
-use crate::runtime::watcher::{acknowledge_renewals, end_requested, tell};
-use crate::runtime::{BackendSpec, FilesDir, Runtime};
+use crate::runtime::{BackendSpec, FilesDir, Runner, Runtime};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_agent::files::{Borrower, Failure, KeyLimits, Prepared, Result, WorkingCopyStart};
-use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_agent::{Left, Observation};
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::backend::{CODE_NOT_PREPARED, FILES_NOT_PREPARED};
 use holdfast_api::code::Code;
-use holdfast_api::exec::ExecRequest;
 use holdfast_files::{Awaited, Exclude, LiveFiles};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -95,15 +92,15 @@ struct FilesTasks {
 
 impl FilesTasks {
     /// Saves the files, and requests the backend's termination if they cannot be saved or grow too large.
-    async fn run(self, observations: &mpsc::Sender<Observation>) {
+    async fn run(self, agent: &AgentLink) {
         let Self { saver, usage } = self;
         let save = async {
             if let Some(saver) = saver {
                 Box::pin(saver.run()).await;
-                tell(observations, Observation::Obsolete(Failure::Outdated.to_string())).await;
+                agent.tell(Observation::Obsolete(Failure::Outdated.to_string())).await;
             }
         };
-        let limit = async { tell(observations, Observation::OutOfRoom(usage.exceeded().await)).await };
+        let limit = async { agent.tell(Observation::OutOfRoom(usage.exceeded().await)).await };
         tokio::join!(save, limit);
     }
 }
@@ -139,40 +136,28 @@ impl Drop for SlotUse {
 pub struct WithFiles {
     pub inner: Arc<dyn Runtime>,
     pub keeper: Option<Arc<FilesKeeper>>,
-    pub clock: DroneClock,
 }
 
 impl WithFiles {
     /// Fetches the code and then runs the backend. A failed fetch leaves the key's files untouched.
-    async fn run_with_code(
-        self,
-        code: Box<Code>,
-        mut spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn run_with_code(self, code: Box<Code>, mut spec: BackendSpec, agent: AgentLink) {
         let Some(keeper) = &self.keeper else {
-            return fail(&spec.id, CODE_NOT_PREPARED, NO_STORE, &observations).await;
+            return fail(&spec.id, CODE_NOT_PREPARED, NO_STORE, &agent).await;
         };
         let fetch = fetch_code(keeper, &code, Duration::MAX);
-        match while_loading(fetch, self.clock, &desired, &observations).await {
+        match while_loading(fetch, &agent).await {
             Some(Ok(dir)) => spec.code_dir = Some(dir),
-            Some(Err(cause)) => return fail(&spec.id, CODE_NOT_PREPARED, &cause, &observations).await,
-            None => return tell(&observations, Observation::Gone).await,
+            Some(Err(cause)) => return fail(&spec.id, CODE_NOT_PREPARED, &cause, &agent).await,
+            None => return agent.tell(Observation::Gone).await,
         }
-        self.run(spec, desired, observations).await;
+        self.run(spec, agent).await;
     }
 
-    async fn run_with_files(
-        self,
-        mut spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn run_with_files(self, mut spec: BackendSpec, agent: AgentLink) {
         let Some(keeper) = self.keeper else {
-            return fail(&spec.id, FILES_NOT_PREPARED, NO_STORE, &observations).await;
+            return fail(&spec.id, FILES_NOT_PREPARED, NO_STORE, &agent).await;
         };
-        let ttl = Duration::from_millis(desired.borrow().expiry_ms);
+        let ttl = Duration::from_millis(agent.desired.borrow().expiry_ms);
         let slot = keeper.slot(&spec.key);
         let mut slot_use = None;
         let preparation = async {
@@ -182,17 +167,17 @@ impl WithFiles {
             slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
             prepare(&keeper, &slot, &spec, ttl).await
         };
-        let prepared = while_loading(Box::pin(preparation), self.clock, &desired, &observations).await;
+        let prepared = while_loading(Box::pin(preparation), &agent).await;
         let (files, care) = match prepared {
             Some(Ok(prepared)) => prepared,
-            Some(Err(cause)) => return fail(&spec.id, FILES_NOT_PREPARED, &cause, &observations).await,
-            None => return tell(&observations, Observation::Gone).await,
+            Some(Err(cause)) => return fail(&spec.id, FILES_NOT_PREPARED, &cause, &agent).await,
+            None => return agent.tell(Observation::Gone).await,
         };
         slot.working_copy.lock().lend();
         // `files` locks the working copy until `take_back`, so no later backend's state is overwritten.
         spec.files = Some(files.clone());
-        let run = |sender| run_throttled(self.inner, self.clock, spec, desired, sender).boxed();
-        let is_gone = supervise_files(run, async { Some(care) }, &observations).await;
+        let run = |relayed| run_throttled(self.inner, spec, relayed).boxed();
+        let is_gone = supervise_files(run, async { Some(care) }, &agent).await;
         slot.working_copy.lock().take_back(is_gone);
         drop(files);
         drop(slot_use);
@@ -202,14 +187,12 @@ impl WithFiles {
 /// Keeps the backend's key renewed during `work`. Returns `None` if the backend is terminated first.
 async fn while_loading<T>(
     work: impl Future<Output = Result<T>>,
-    clock: DroneClock,
-    desired: &watch::Receiver<Desired>,
-    observations: &mpsc::Sender<Observation>,
+    agent: &AgentLink,
 ) -> Option<std::result::Result<T, String>> {
     tokio::select! {
         biased;
-        () = end_requested(desired.clone()) => None,
-        never = acknowledge_renewals(desired.clone(), clock, observations) => match never {},
+        () = agent.end_requested() => None,
+        never = agent.acknowledge_renewals() => match never {},
         done = work => Some(done.map_err(|failure| failure.to_string())),
         () = sleep(PREPARE_MAX) => Some(Err(format!("it took more than {PREPARE_MAX:?}"))),
     }
@@ -262,106 +245,59 @@ fn whole_second(unix_ms: u64) -> String {
     rfc3339(unix_ms - unix_ms % 1_000)
 }
 
-async fn fail(backend: &str, what: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
+async fn fail(backend: &str, what: &str, cause: &str, agent: &AgentLink) {
     let problem = format!("{what}: {cause}");
     warn!(backend, "not started: {problem}");
-    tell(observations, Observation::Failed(problem)).await;
-    tell(observations, Observation::Gone).await;
+    agent.tell(Observation::Failed(problem)).await;
+    agent.tell(Observation::Gone).await;
 }
 
 /// Supervises a backend, forwards its observations, and saves and measures its files while it runs. Returns
 /// true if all its processes are gone.
 async fn supervise_files(
-    watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
+    watch: impl FnOnce(AgentLink) -> BoxFuture<'static, ()>,
     care: impl Future<Output = Option<FilesTasks>>,
-    observations: &mpsc::Sender<Observation>,
+    agent: &AgentLink,
 ) -> bool {
-    let (sender, mut observed) = mpsc::channel(observations.max_capacity());
     let started = Notify::new();
+    let (relayed, forward) = agent.relay(|| started.notify_one());
     let save = async {
         started.notified().await;
         if let Some(care) = care.await {
-            care.run(observations).await;
+            care.run(agent).await;
         }
         std::future::pending().await
-    };
-    let pass_on = async {
-        while let Some(observation) = observed.recv().await {
-            let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
-            if observation == Observation::Started {
-                started.notify_one();
-            }
-            let is_gone = observation == Observation::Gone;
-            tell(observations, observation).await;
-            if is_last {
-                return is_gone;
-            }
-        }
-        false
     };
     let until_the_end = async {
         tokio::select! {
             biased;
-            is_gone = pass_on => is_gone,
+            is_gone = forward => is_gone,
             never = save => never,
         }
     };
-    tokio::join!(watch(sender), until_the_end).1
+    tokio::join!(watch(relayed), until_the_end).1
 }
 
-impl Runtime for WithFiles {
-    fn run(
-        &self,
-        mut spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
+impl Runner for WithFiles {
+    fn run(&self, mut spec: BackendSpec, agent: AgentLink) -> BoxFuture<'static, ()> {
         if let Some(code) = spec.code.take() {
-            Box::pin(self.clone().run_with_code(code, spec, desired, observations))
+            Box::pin(self.clone().run_with_code(code, spec, agent))
         } else if spec.files_config.is_some() {
-            Box::pin(self.clone().run_with_files(spec, desired, observations))
+            Box::pin(self.clone().run_with_files(spec, agent))
         } else {
-            Box::pin(run_throttled(Arc::clone(&self.inner), self.clock, spec, desired, observations))
+            Box::pin(run_throttled(Arc::clone(&self.inner), spec, agent))
         }
     }
 
-    fn adopt(
-        &self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        let Some(keeper) = &self.keeper else { return self.inner.adopt(id, link, desired, observations) };
+    fn adopt(&self, id: String, link: Link, agent: AgentLink) -> BoxFuture<'static, ()> {
+        let Some(keeper) = &self.keeper else { return self.inner.adopt(id, link, agent) };
         let inner = Arc::clone(&self.inner);
         let watch = BackendWatch::new(keeper, &id);
         Box::pin(async move {
-            let is_gone =
-                supervise_files(|sender| inner.adopt(id, link, desired, sender), watch.care(), &observations)
-                    .await;
+            let adopt = |relayed| inner.adopt(id, link, relayed);
+            let is_gone = supervise_files(adopt, watch.care(), &agent).await;
             watch.end(is_gone);
         })
-    }
-
-    fn contains(&self) -> bool {
-        self.inner.contains()
-    }
-
-    fn ping(&self) -> BoxFuture<'static, std::io::Result<()>> {
-        self.inner.ping()
-    }
-
-    fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
-        self.inner.output(backend, lines, follow)
-    }
-
-    fn exec(
-        &self,
-        backend: &str,
-        request: ExecRequest,
-        streams: CommandStreams,
-    ) -> BoxFuture<'static, std::io::Result<RunningCommand>> {
-        self.inner.exec(backend, request, streams)
     }
 
     fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {

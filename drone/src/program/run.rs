@@ -18,7 +18,6 @@ use crate::resources::ports::own_ip;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
 use crate::runtime::process::{ProcessRuntime, SameMachine, code_mount_point};
-use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
 use crate::session::test_port;
 use crate::session::{Identity, Session};
@@ -358,7 +357,7 @@ async fn run_on(
     let (inputs, waiting) = mpsc::channel(EVENTS_MAX);
     let backends: Arc<dyn Runtime> = match docker {
         None => {
-            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
+            let mut backends = ProcessRuntime::new(data_dir.backends())?;
             backends.sibling_cgroups = config.sibling_cgroups || isolates_backends;
             backends.isolation = for_new_backends;
             backends.mount_base.clone_from(&config.mount_base);
@@ -380,7 +379,7 @@ async fn run_on(
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
             holdfast_logging::notify_started("waiting for the container engine");
             // The session starts only after the engine is ready, so no backend is accepted meanwhile.
-            Arc::new(DockerRuntime::start(clock, data_dir.backends(), owner, docker).await?)
+            Arc::new(DockerRuntime::start(data_dir.backends(), owner, docker).await?)
         }
     };
     let stay_in_cgroup = config.runtime == RuntimeKind::Process && !config.sibling_cgroups;
@@ -405,11 +404,9 @@ async fn run_on(
     );
     let discovery = Discovery::new(members, config.access.tls()?)?;
     let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
-    let backends =
-        Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
+    let backends = WithFiles { inner: backends, keeper: files.clone() };
     let event_loop =
         EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?
-            .with_files(files.clone())
             .with_exec(!config.no_exec);
     if let Some(address) = config.metrics_listen {
         tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files.clone()));

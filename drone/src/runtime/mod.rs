@@ -1,5 +1,6 @@
-//! The trait that runs backends, and its two implementations: processes and containers.
+//! The traits that run backends, and their two implementations: processes and containers.
 
+pub mod agent_link;
 pub mod command;
 mod command_link;
 pub mod docker;
@@ -16,15 +17,16 @@ pub mod supervised;
 mod terminal;
 pub(crate) mod throttled_start;
 mod vfork;
-pub(crate) mod watcher;
+mod watcher;
 
 use crate::backend_socket::{BackendSocket, Bound, Members, Reach};
 use crate::inherited::adopt::Link;
 use crate::logs::output_reader::Output;
 use crate::resources::ports::own_ip;
+use agent_link::AgentLink;
 use command::{CommandStreams, RunningCommand};
 use futures::future::BoxFuture;
-use holdfast_agent::{Desired, Left, Observation};
+use holdfast_agent::Left;
 use holdfast_api::code::Code;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::files::{FilesConfig, Save};
@@ -36,7 +38,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tokio::sync::{OwnedMutexGuard, mpsc, watch};
+use tokio::sync::OwnedMutexGuard;
 
 /// The environment variable that gives a backend the directory of its template's code.
 const ENV_CODE_DIR: &str = "HOLDFAST_CODE_DIR";
@@ -156,29 +158,25 @@ impl BackendSpec {
     }
 }
 
-/// Runs backends, as processes or as containers.
+/// Runs backends until they are gone. A runtime does that itself, and wrappers add to it.
 ///
-/// Backends must end at the hard deadline of the latest [`Desired`], even if the drone dies.
-pub trait Runtime: Send + Sync + 'static {
-    /// Runs one backend until all its processes are gone. The last of its `observations` is always
-    /// [`Observation::Gone`] or [`Observation::MayBeLeft`]. Dropping the future does not end the backend.
-    fn run(
-        &self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()>;
+/// Backends must end at the hard deadline of the latest [`AgentLink::desired`], even if the drone dies.
+pub trait Runner: Send + Sync + 'static {
+    /// Runs one backend until all its processes are gone. Its last observation is always `Gone` or
+    /// `MayBeLeft`. Dropping the future does not end the backend.
+    fn run(&self, spec: BackendSpec, agent: AgentLink) -> BoxFuture<'static, ()>;
 
-    /// Like [`Runtime::run`] for an earlier drone's backend, whose guard replays all its reports. The initial
-    /// `desired` is the last state that the guard received.
-    fn adopt(
-        &self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()>;
+    /// Like [`Runner::run`] for an earlier drone's backend, whose guard replays all its reports. The initial
+    /// desired state is the last one that the guard received.
+    fn adopt(&self, id: String, link: Link, agent: AgentLink) -> BoxFuture<'static, ()>;
 
+    /// Kills an inherited backend's guard and then its remaining processes, until none is found. Returns
+    /// [`Left::Nothing`] only if a check ([`holdfast_agent::Proof`]) shows that the backend is gone.
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left>;
+}
+
+/// Runs backends as processes or as containers, and gives access to them.
+pub trait Runtime: Runner {
     /// Returns true if every backend is started in a PID namespace or a container.
     fn contains(&self) -> bool;
 
@@ -197,8 +195,4 @@ pub trait Runtime: Send + Sync + 'static {
         request: ExecRequest,
         streams: CommandStreams,
     ) -> BoxFuture<'static, io::Result<RunningCommand>>;
-
-    /// Kills an inherited backend's guard and then its remaining processes, until none is found. Returns
-    /// [`Left::Nothing`] only if a check ([`holdfast_agent::Proof`]) shows that the backend is gone.
-    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left>;
 }

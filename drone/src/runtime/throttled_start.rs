@@ -1,36 +1,19 @@
 //! Throttles the starts of backends, by namespace.
 
-use super::watcher::{acknowledge_renewals, end_requested, tell};
+use super::agent_link::AgentLink;
 use super::{BackendSpec, Runtime};
-use holdfast_agent::{Desired, DroneClock, Observation};
+use holdfast_agent::Observation;
 use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
-use tokio::sync::{mpsc, watch};
 
-/// Like [`Runtime::run`], but first waits its turn among concurrent starts. No start keeps its turn long.
-pub(crate) async fn run_throttled(
-    runtime: Arc<dyn Runtime>,
-    clock: DroneClock,
-    spec: BackendSpec,
-    desired: watch::Receiver<Desired>,
-    observations: mpsc::Sender<Observation>,
-) {
+/// Runs a backend once it has its turn among concurrent starts. No start keeps its turn long.
+pub(crate) async fn run_throttled(runtime: Arc<dyn Runtime>, spec: BackendSpec, agent: AgentLink) {
     let mut permit = tokio::select! {
         biased;
         permit = ThrottlePermit::take(&spec.key.namespace, Load::Start) => Some(permit),
-        () = end_requested(desired.clone()) => return tell(&observations, Observation::Gone).await,
-        never = acknowledge_renewals(desired.clone(), clock, &observations) => match never {},
+        () = agent.end_requested() => return agent.tell(Observation::Gone).await,
+        never = agent.acknowledge_renewals() => match never {},
     };
-    let (sender, mut observed) = mpsc::channel(observations.max_capacity());
-    let pass_on = async {
-        while let Some(observation) = observed.recv().await {
-            let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
-            permit.take_if(|_| observation == Observation::Started);
-            tell(&observations, observation).await;
-            if is_last {
-                break;
-            }
-        }
-    };
-    tokio::join!(runtime.run(spec, desired, sender), pass_on);
+    let (relayed, forward) = agent.relay(|| drop(permit.take()));
+    tokio::join!(runtime.run(spec, relayed), forward);
 }

@@ -1,15 +1,15 @@
 //! Supervises one guard: forwards its reports and the desired state, and kills the guard if it is too slow to
 //! kill its backend. The runtime cleans up after a dead guard.
 
+use super::agent_link::AgentLink;
 use super::guard_process::{Guard, GuardProcess, send_part};
-use holdfast_agent::{Desired, DroneClock, Observation};
+use holdfast_agent::{Desired, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -44,21 +44,15 @@ pub(super) struct Ended {
 }
 
 pub(super) struct Watcher<'a> {
-    pub(super) clock: DroneClock,
     pub(super) backend: &'a str,
-    pub(super) observations: &'a mpsc::Sender<Observation>,
+    pub(super) agent: &'a AgentLink,
 }
 
 impl Watcher<'_> {
     /// Supervises a guard until it exits. `told` is the desired state that the guard already has.
-    pub(super) async fn watch(
-        &self,
-        guard: Guard,
-        mut desired: watch::Receiver<Desired>,
-        mut told: Desired,
-        held: &mut impl Held,
-    ) -> Ended {
+    pub(super) async fn watch(&self, guard: Guard, mut told: Desired, held: &mut impl Held) -> Ended {
         let Guard { process, known, mut input, output, arm_line, .. } = guard;
+        let mut desired = self.agent.desired.clone();
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
@@ -74,7 +68,7 @@ impl Watcher<'_> {
         while !said.gone {
             if is_newer && unsent.is_empty() {
                 is_newer = false;
-                match line(&told.update(self.clock)) {
+                match line(&told.update(self.agent.clock)) {
                     Ok(bytes) => unsent = bytes,
                     Err(e) => warn!(backend = self.backend, "cannot serialize a guard update: {e}"),
                 }
@@ -176,7 +170,7 @@ impl Watcher<'_> {
         }
         let more = held.reported(&report, guard);
         for observation in more.into_iter().chain(Observation::of(&report)) {
-            tell(self.observations, observation).await;
+            self.agent.tell(observation).await;
         }
     }
 }
@@ -187,36 +181,6 @@ async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
         Some(process) if process.readable().await.is_ok() => {}
         _ => std::future::pending().await,
     }
-}
-
-/// Builds the acknowledgement of `desired`'s deadlines for a backend that has no guard yet.
-pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
-    Observation::Holds(desired.update(clock).hard_boot_ms)
-}
-
-/// Confirms each renewal of a backend's key while it has no guard yet. Never returns, so use a timeout.
-pub(crate) async fn acknowledge_renewals(
-    mut desired: watch::Receiver<Desired>,
-    clock: DroneClock,
-    observations: &mpsc::Sender<Observation>,
-) -> ! {
-    while desired.changed().await.is_ok() {
-        let latest = *desired.borrow_and_update();
-        tell(observations, holds(latest, clock)).await;
-    }
-    std::future::pending().await
-}
-
-/// Waits until termination is requested, or forever if the sender is dropped.
-pub(crate) async fn end_requested(mut desired: watch::Receiver<Desired>) {
-    if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
-        std::future::pending::<()>().await;
-    }
-}
-
-pub(crate) async fn tell(observations: &mpsc::Sender<Observation>, observation: Observation) {
-    // The send fails only if the drone is exiting, and the guard then continues alone.
-    let _ = observations.send(observation).await;
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@
 //! engine's PID namespace, since the guard kills the container's processes itself. Both must also see
 //! `--data-dir` and `--mount-base` at the same paths, since mounts come from there.
 //!
-//! Invariants, in addition to those of [`Runtime`]:
+//! Invariants, in addition to those of [`Runner`]:
 //!
 //! 1. Only its guard starts a container, and containers have no restart policy.
 //! 2. Once the engine responds, and periodically after that, this drone's unguarded containers are killed.
@@ -43,14 +43,15 @@ mod stats;
 
 pub use labels::Owner;
 
+use super::agent_link::AgentLink;
 use super::command::{CommandStreams, RunningCommand};
 use super::evidence::note_container;
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{ChildRegistry, kill_leftovers};
 use super::proof::prove_end;
-use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_requested, tell};
-use super::{BackendSpec, Runtime, mount, permit};
+use super::watcher::{GUARD_DIED, Watcher};
+use super::{BackendSpec, Runner, Runtime, mount, permit};
 use crate::backend_socket::{Members, Reach};
 use crate::disk::data_dir::BackendsDir;
 use crate::inherited::adopt::Link;
@@ -63,19 +64,19 @@ use engine::{ENGINE_MAX, Engine, REACH_INTERVAL};
 use fields::ContainerFields;
 use futures::future::BoxFuture;
 use held::HeldContainer;
-use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::FieldError;
 use holdfast_api::drone::CONTAINER_PORT;
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{DockerExecutable, Executable};
-use holdfast_guard::{Arm, ContainerTarget};
+use holdfast_guard::{Arm, ContainerTarget, Update};
 use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
@@ -103,7 +104,6 @@ pub struct DockerConfig {
 
 #[derive(Debug, Clone)]
 pub struct DockerRuntime {
-    clock: DroneClock,
     dirs: BackendsDir,
     engine: Engine,
     config: DockerConfig,
@@ -151,14 +151,8 @@ impl Drop for Watched {
 impl DockerRuntime {
     /// Creates the runtime. Unless there are backends to adopt, waits until containers can be started, so
     /// that the drone does not register while it can run nothing.
-    pub async fn start(
-        clock: DroneClock,
-        dirs: BackendsDir,
-        owner: Owner,
-        config: DockerConfig,
-    ) -> io::Result<Self> {
+    pub async fn start(dirs: BackendsDir, owner: Owner, config: DockerConfig) -> io::Result<Self> {
         let runtime = Self {
-            clock,
             dirs,
             engine: Engine::new(config.socket.clone()),
             config,
@@ -206,28 +200,18 @@ impl DockerRuntime {
         Watched { all: Arc::clone(&self.watched), backend: backend.to_owned() }
     }
 
-    async fn run_backend(
-        self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn run_backend(self, spec: BackendSpec, agent: AgentLink) {
         let backend = spec.id.clone();
         let watched = self.mark_watched(&backend);
-        if let Err(e) = self.try_run(spec, &desired, &observations).await {
+        if let Err(e) = self.try_run(spec, &agent).await {
             warn!(backend, "not started: {e}");
-            tell(&observations, Observation::Failed(e.to_string())).await;
+            agent.tell(Observation::Failed(e.to_string())).await;
         }
         drop(watched);
-        tell(&observations, Observation::Gone).await;
+        agent.tell(Observation::Gone).await;
     }
 
-    async fn try_run(
-        &self,
-        spec: BackendSpec,
-        desired: &watch::Receiver<Desired>,
-        observations: &mpsc::Sender<Observation>,
-    ) -> Result<(), CreateError> {
+    async fn try_run(&self, spec: BackendSpec, agent: &AgentLink) -> Result<(), CreateError> {
         let Executable::Docker(docker) = &spec.executable else {
             let problem = "is for a drone that runs processes; this one runs containers";
             return Err(FieldError::new("executable.command", problem).into());
@@ -237,10 +221,10 @@ impl DockerRuntime {
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {
-            made = self.make(&spec, docker, &dir, observations) => made,
+            made = self.make(&spec, docker, &dir, agent) => made,
             // Cancelling is safe: the container cannot start once its permit file is removed.
-            () = end_requested(desired.clone()) => Ok(None),
-            () = self.renew_while_creating(desired.clone(), observations) => Ok(None),
+            () = agent.end_requested() => Ok(None),
+            () = renew_while_creating(agent) => Ok(None),
         };
         let MadeContainer { id: container, attached } = match made {
             Ok(Some(made)) => made,
@@ -249,13 +233,14 @@ impl DockerRuntime {
                 return not_made.map(|_| ());
             }
         };
-        let first = *desired.borrow();
+        let first = *agent.desired.borrow();
         let target = ContainerTarget {
             engine: self.config.socket.clone(),
             id: container.clone(),
             permit: permit.clone(),
         };
-        let guard = match self.start_guard(&spec, target, attached.as_ref(), first).await {
+        let guard = match self.start_guard(&spec, target, attached.as_ref(), first.update(agent.clock)).await
+        {
             Ok(started) => started,
             Err(e) => {
                 end::end(&self.engine, &container, &permit, false).await;
@@ -263,46 +248,29 @@ impl DockerRuntime {
             }
         };
         let target = (container.as_str(), permit.as_path());
-        self.watch(&spec.id, target, guard, desired.clone(), first, observations).await;
+        self.watch(&spec.id, target, guard, first, agent).await;
         Ok(())
     }
 
-    /// Keeps the key renewed during creation, for at most [`MAKE_MAX`], since a pull may outlast a lease.
-    async fn renew_while_creating(
-        &self,
-        desired: watch::Receiver<Desired>,
-        observations: &mpsc::Sender<Observation>,
-    ) {
-        let _ = tokio::time::timeout(MAKE_MAX, acknowledge_renewals(desired, self.clock, observations)).await;
-        tell(observations, Observation::Failed("the engine has not made its container in time".to_owned()))
-            .await;
-    }
-
-    async fn watch_adopted(
-        self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn watch_adopted(self, id: String, link: Link, agent: AgentLink) {
         let watched = self.mark_watched(&id);
         let left = match link.hello.container.clone() {
             Some(target) => {
                 // The guard already has the initial desired state, so only changes are sent.
-                let first = *desired.borrow();
+                let first = *agent.desired.borrow();
                 let container = (target.id.as_str(), target.permit.as_path());
-                self.watch(&id, container, Guard::adopted(link), desired, first, &observations).await;
+                self.watch(&id, container, Guard::adopted(link), first, &agent).await;
                 Left::Nothing
             }
             None => {
                 warn!(backend = id, "killing an inherited process backend: this drone now runs containers");
                 let left = self.clone().kill_all_leftovers(id).await;
-                tell(&observations, Observation::Lost).await;
+                agent.tell(Observation::Lost).await;
                 left
             }
         };
         drop(watched);
-        tell(&observations, left.into()).await;
+        agent.tell(left.into()).await;
     }
 
     /// Supervises a container until it is gone, and kills it if its guard dies or is too slow.
@@ -311,28 +279,22 @@ impl DockerRuntime {
         backend: &str,
         (container, permit): (&str, &Path),
         guard: Guard,
-        desired: watch::Receiver<Desired>,
         first: Desired,
-        observations: &mpsc::Sender<Observation>,
+        agent: &AgentLink,
     ) {
         let (mut held, is_running) = HeldContainer::new(&self.engine, container, permit);
-        let watcher = Watcher { clock: self.clock, backend, observations };
-        let report_usage = stats::report_usage(
-            &self.engine,
-            &self.stats_permits,
-            (backend, container),
-            is_running,
-            observations,
-        );
+        let watcher = Watcher { backend, agent };
+        let report_usage =
+            stats::report_usage(&self.engine, &self.stats_permits, (backend, container), is_running, agent);
         let ended = tokio::select! {
-            ended = watcher.watch(guard, desired, first, &mut held) => ended,
+            ended = watcher.watch(guard, first, &mut held) => ended,
             never = report_usage => match never {},
         };
         if ended.gone {
             return;
         }
         if !ended.exited {
-            tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
+            agent.tell(Observation::Failed(GUARD_DIED.to_owned())).await;
         }
         end::end(&self.engine, container, permit, held.seen).await;
         self.family.reap();
@@ -368,7 +330,7 @@ impl DockerRuntime {
         spec: &BackendSpec,
         executable: &DockerExecutable,
         dir: &Path,
-        observations: &mpsc::Sender<Observation>,
+        agent: &AgentLink,
     ) -> Result<Option<MadeContainer>, CreateError> {
         let mut fields = ContainerFields::check(executable)?;
         if self.config.isolation.is_some() {
@@ -391,7 +353,7 @@ impl DockerRuntime {
         let docker = create::usable(&self.engine).await?;
         create::check_engine(&docker, &fields, self.config.isolate).await?;
         create::image(&docker, &fields).await?;
-        tell(observations, Observation::Starting).await;
+        agent.tell(Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
         let socket = spec.create_socket(Reach::Container).await?;
         let attached = self.attach(spec).await?;
@@ -454,7 +416,7 @@ impl DockerRuntime {
         spec: &BackendSpec,
         target: ContainerTarget,
         attached: Option<&Attached>,
-        desired: Desired,
+        update: Update,
     ) -> io::Result<Guard> {
         let (paths, guard_log) = open_guard_log(&self.dirs, &spec.id).await?;
         note_container(&self.dirs, &spec.id, &target.id).await?;
@@ -464,24 +426,34 @@ impl DockerRuntime {
             container: Some(target),
             takes_commands: true,
             files: spec.files.as_ref().map(|files| files.path.clone()),
-            update: desired.update(self.clock),
+            update,
             ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         Guard::start(&self.family, Path::new(OWN_PROGRAM), &spec.id, guard_log, &arm)
     }
 }
 
-impl Runtime for DockerRuntime {
-    fn adopt(
-        &self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(self.clone().watch_adopted(id, link, desired, observations))
+/// Keeps the key renewed during creation, for at most [`MAKE_MAX`], since a pull may outlast a lease.
+async fn renew_while_creating(agent: &AgentLink) {
+    let _ = tokio::time::timeout(MAKE_MAX, agent.acknowledge_renewals()).await;
+    agent.tell(Observation::Failed("the engine has not made its container in time".to_owned())).await;
+}
+
+impl Runner for DockerRuntime {
+    fn run(&self, spec: BackendSpec, agent: AgentLink) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().run_backend(spec, agent))
     }
 
+    fn adopt(&self, id: String, link: Link, agent: AgentLink) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().watch_adopted(id, link, agent))
+    }
+
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        Box::pin(self.clone().kill_all_leftovers(id))
+    }
+}
+
+impl Runtime for DockerRuntime {
     fn contains(&self) -> bool {
         true
     }
@@ -510,18 +482,5 @@ impl Runtime for DockerRuntime {
             request,
             streams,
         ))
-    }
-
-    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
-        Box::pin(self.clone().kill_all_leftovers(id))
-    }
-
-    fn run(
-        &self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(self.clone().run_backend(spec, desired, observations))
     }
 }

@@ -1,14 +1,14 @@
 //! Converts the engine's resource statistics of a container to Plane's `BackendMetrics`.
 
 use super::engine::Engine;
+use crate::runtime::agent_link::AgentLink;
 use bollard::Docker;
 use bollard::models::ContainerStatsResponse;
 use bollard::query_parameters::StatsOptionsBuilder;
 use futures::StreamExt;
-use holdfast_agent::Observation;
 use holdfast_api::http::BackendMetrics;
 use std::time::Duration;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const METRICS_INTERVAL: Duration = Duration::from_secs(30);
@@ -32,7 +32,7 @@ pub(super) async fn report_usage(
     permits: &Semaphore,
     (backend, container): (&str, &str),
     mut is_running: watch::Receiver<bool>,
-    observations: &mpsc::Sender<Observation>,
+    agent: &AgentLink,
 ) -> ! {
     // The first sample is only the baseline for the CPU counters.
     let mut last = None;
@@ -46,10 +46,8 @@ pub(super) async fn report_usage(
             && *is_running.borrow()
             && let Some((metrics, counters)) = metrics(backend, &stats, last.unwrap_or_default())
             && last.replace(counters).is_some()
-            && let Ok(metrics) = serde_json::to_value(metrics)
         {
-            // Drop the sample if the channel is full. The next one supersedes it.
-            let _ = observations.try_send(Observation::Metrics(metrics));
+            agent.offer_metrics(metrics);
         }
         next.await;
     }

@@ -11,14 +11,15 @@ mod stats;
 pub(crate) use code_path::code_mount_point;
 pub(crate) use same_machine::SameMachine;
 
+use super::agent_link::AgentLink;
 use super::command::{CommandStreams, RunningCommand};
 use super::guard_process::{Guard, open_guard_log};
 use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{ChildRegistry, kill_leftovers};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
-use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_requested, tell};
-use super::{BackendSpec, ENV_CODE_DIR, Runtime};
+use super::watcher::{GUARD_DIED, Watcher};
+use super::{BackendSpec, ENV_CODE_DIR, Runner, Runtime};
 use crate::backend_socket::{Bound, ENV_SOCKET, Members, Reach, SOCKET_NAME};
 use crate::disk::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
 use crate::inherited::adopt::Link;
@@ -27,12 +28,12 @@ use crate::logs::output_reader::{self, Output};
 use crate::resources::ports::wildcard_like;
 use futures::future::{BoxFuture, try_join};
 use held::HeldProcesses;
-use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::exec::ExecRequest;
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
 use holdfast_guard::{
-    Arm, Containment, ISOLATED_PROCESSES_DEFAULT, ResourceLimits, lift_cpu_limit, remove_groups,
+    Arm, Containment, ISOLATED_PROCESSES_DEFAULT, ResourceLimits, Update, lift_cpu_limit, remove_groups,
 };
 use nix::unistd::geteuid;
 use stats::Meter;
@@ -41,7 +42,6 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -65,7 +65,6 @@ struct Prepared {
 
 #[derive(Debug, Clone)]
 pub struct ProcessRuntime {
-    clock: DroneClock,
     dirs: BackendsDir,
     family: ChildRegistry,
     meter: Meter,
@@ -95,9 +94,8 @@ pub struct ProcessRuntime {
 }
 
 impl ProcessRuntime {
-    pub fn new(clock: DroneClock, dirs: BackendsDir) -> io::Result<Self> {
+    pub fn new(dirs: BackendsDir) -> io::Result<Self> {
         Ok(Self {
-            clock,
             dirs,
             guard_program: PathBuf::from(OWN_PROGRAM),
             family: ChildRegistry::new()?,
@@ -149,12 +147,7 @@ impl ProcessRuntime {
     }
 
     /// Gives the backend its own network, if backends are isolated, and keeps its key renewed meanwhile.
-    async fn attach(
-        &self,
-        spec: &BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: &mpsc::Sender<Observation>,
-    ) -> Result<Option<Attached>, String> {
+    async fn attach(&self, spec: &BackendSpec, agent: &AgentLink) -> Result<Option<Attached>, String> {
         let Some(isolation) = &self.isolation else {
             return spec.refuse_egress().map(|()| None).map_err(|e| e.to_string());
         };
@@ -162,7 +155,7 @@ impl ProcessRuntime {
             attached = isolation.attach_process(spec.address, spec.egress.as_ref()) => {
                 attached.map(Some).map_err(|e| e.to_string())
             }
-            never = acknowledge_renewals(desired, self.clock, observations) => match never {},
+            never = agent.acknowledge_renewals() => match never {},
         }
     }
 
@@ -172,7 +165,7 @@ impl ProcessRuntime {
         process: &ProcessExecutable,
         Prepared { mounts, socket, paths, guard_log }: Prepared,
         attached: Option<&Attached>,
-        desired: Desired,
+        update: Update,
     ) -> io::Result<Guard> {
         let mut env: BTreeMap<String, String> = ["PATH", "HOME", "LANG"]
             .iter()
@@ -238,7 +231,7 @@ impl ProcessRuntime {
                 processes: process.resource_limits.and_then(|limits| limits.processes_max),
                 processes_default: attached.is_some().then_some(ISOLATED_PROCESSES_DEFAULT),
             }),
-            update: desired.update(self.clock),
+            update,
             ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         let guard = Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)?;
@@ -246,25 +239,20 @@ impl ProcessRuntime {
         Ok(guard)
     }
 
-    async fn run_backend(
-        self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn run_backend(self, spec: BackendSpec, agent: AgentLink) {
         let Executable::Process(process) = &spec.executable else {
             let problem =
                 "spawn_config.executable.image is for a drone that runs containers; this one runs processes";
             warn!(backend = %spec.id, "not started: {problem}");
-            tell(&observations, Observation::Failed(problem.to_owned())).await;
-            tell(&observations, Observation::Gone).await;
+            agent.tell(Observation::Failed(problem.to_owned())).await;
+            agent.tell(Observation::Gone).await;
             return;
         };
-        if desired.borrow().end.is_some() {
-            tell(&observations, Observation::Gone).await;
+        if agent.desired.borrow().end.is_some() {
+            agent.tell(Observation::Gone).await;
             return;
         }
-        tell(&observations, Observation::Starting).await;
+        agent.tell(Observation::Starting).await;
         let mut process = process.clone();
         if let (Some(dir), None) = (&spec.code_dir, &self.code_at) {
             code_path::redirect(&mut process, dir);
@@ -275,10 +263,9 @@ impl ProcessRuntime {
             // By default a root drone gives the files to root. A non-root drone already owns them.
             let user = process.user.as_deref().or(geteuid().is_root().then_some("0:0"));
             if let Some((files, user)) = spec.files.as_ref().zip(user) {
-                let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);
                 tokio::select! {
                     given = files.hand_over(user) => given.map_err(|e| e.to_string())?,
-                    _ = tokio::time::timeout(HAND_OVER_MAX, renewals) => {
+                    _ = tokio::time::timeout(HAND_OVER_MAX, agent.acknowledge_renewals()) => {
                         return Err(format!("the key's files were not given to user {user} within {HAND_OVER_MAX:?}"));
                     }
                 }
@@ -292,70 +279,57 @@ impl ProcessRuntime {
             let socket = spec.create_socket(reach).await.map_err(|e| e.to_string())?;
             Ok(Prepared { mounts, socket, paths, guard_log })
         };
-        let attached = self.attach(&spec, desired.clone(), &observations);
+        let attached = self.attach(&spec, &agent);
         let prepared = tokio::select! {
             prepared = try_join(attached, prepared) => prepared,
             // Let termination interrupt the preparation, since the disk may hang.
-            () = end_requested(desired.clone()) => return tell(&observations, Observation::Gone).await,
+            () = agent.end_requested() => return agent.tell(Observation::Gone).await,
         };
-        let first = *desired.borrow();
+        let first = *agent.desired.borrow();
         let start = |(attached, prepared): (Option<Attached>, Prepared)| {
-            let guard = self.start_guard(&spec, &process, prepared, attached.as_ref(), first);
+            let guard =
+                self.start_guard(&spec, &process, prepared, attached.as_ref(), first.update(agent.clock));
             guard.map(|guard| (guard, attached)).map_err(no_guard)
         };
         let left = match prepared.and_then(start) {
-            Ok((guard, _attached)) => self.watch(&spec.id, guard, desired, first, &observations).await,
+            Ok((guard, _attached)) => self.watch(&spec.id, guard, first, &agent).await,
             Err(problem) => {
                 warn!(backend = %spec.id, "not started: {problem}");
-                tell(&observations, Observation::Failed(problem)).await;
+                agent.tell(Observation::Failed(problem)).await;
                 Left::Nothing
             }
         };
-        tell(&observations, left.into()).await;
+        agent.tell(left.into()).await;
     }
 
-    async fn watch_adopted(
-        self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) {
+    async fn watch_adopted(self, id: String, link: Link, agent: AgentLink) {
         // The guard already has the initial desired state, so only changes are sent.
-        let first = *desired.borrow();
-        let left = self.watch(&id, Guard::adopted(link), desired, first, &observations).await;
-        tell(&observations, left.into()).await;
+        let first = *agent.desired.borrow();
+        let left = self.watch(&id, Guard::adopted(link), first, &agent).await;
+        agent.tell(left.into()).await;
     }
 
     /// Supervises a backend until none of its processes can be found.
-    async fn watch(
-        &self,
-        backend: &str,
-        guard: Guard,
-        desired: watch::Receiver<Desired>,
-        first: Desired,
-        observations: &mpsc::Sender<Observation>,
-    ) -> Left {
+    async fn watch(&self, backend: &str, guard: Guard, first: Desired, agent: &AgentLink) -> Left {
         let is_adopted = guard.known.is_none();
         let since = guard.known.as_ref().map_or(0, |known| known.started);
         let mut held = HeldProcesses::new(&self.dirs, &self.family, backend, since);
         held.isolated_port = guard.isolated_port;
-        let watcher = Watcher { clock: self.clock, backend, observations };
+        let watcher = Watcher { backend, agent };
         let group = self.group(backend);
-        let report_usage =
-            self.meter.report_usage((backend, &group), guard.process.handle().pid(), observations);
+        let report_usage = self.meter.report_usage((backend, &group), guard.process.handle().pid(), agent);
         let ended = tokio::select! {
-            ended = watcher.watch(guard, desired.clone(), first, &mut held) => ended,
+            ended = watcher.watch(guard, first, &mut held) => ended,
             never = report_usage => match never {},
         };
         if ended.gone {
-            let was_ready = desired.borrow().ready;
+            let was_ready = agent.desired.borrow().ready;
             if !was_ready && let Some(warning) = start_warning::read(self.dirs.output_log(backend)).await {
-                tell(observations, Observation::Warning(warning)).await;
+                agent.tell(Observation::Warning(warning)).await;
             }
             return Left::Nothing;
         }
-        tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
+        agent.tell(Observation::Failed(GUARD_DIED.to_owned())).await;
         lift_cpu_limit(&group);
         let left = held.end(is_adopted).await;
         remove_groups(&group);
@@ -363,17 +337,28 @@ impl ProcessRuntime {
     }
 }
 
-impl Runtime for ProcessRuntime {
-    fn adopt(
-        &self,
-        id: String,
-        link: Link,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(self.clone().watch_adopted(id, link, desired, observations))
+impl Runner for ProcessRuntime {
+    fn run(&self, spec: BackendSpec, agent: AgentLink) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().run_backend(spec, agent))
     }
 
+    fn adopt(&self, id: String, link: Link, agent: AgentLink) -> BoxFuture<'static, ()> {
+        Box::pin(self.clone().watch_adopted(id, link, agent))
+    }
+
+    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
+        let dirs = self.dirs.clone();
+        let group = self.group(&id);
+        lift_cpu_limit(&group);
+        Box::pin(async move {
+            kill_leftovers(dirs.clone(), id.clone()).await;
+            remove_groups(&group);
+            prove_end(&dirs, &id, false).await
+        })
+    }
+}
+
+impl Runtime for ProcessRuntime {
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         output_reader::read(self.dirs.clone(), backend.to_owned(), lines, follow)
     }
@@ -387,27 +372,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(exec::start(self.dirs.clone(), backend.to_owned(), request, streams))
     }
 
-    fn kill_leftovers(&self, id: String) -> BoxFuture<'static, Left> {
-        let dirs = self.dirs.clone();
-        let group = self.group(&id);
-        lift_cpu_limit(&group);
-        Box::pin(async move {
-            kill_leftovers(dirs.clone(), id.clone()).await;
-            remove_groups(&group);
-            prove_end(&dirs, &id, false).await
-        })
-    }
-
     fn contains(&self) -> bool {
         self.contains
-    }
-
-    fn run(
-        &self,
-        spec: BackendSpec,
-        desired: watch::Receiver<Desired>,
-        observations: mpsc::Sender<Observation>,
-    ) -> BoxFuture<'static, ()> {
-        Box::pin(self.clone().run_backend(spec, desired, observations))
     }
 }

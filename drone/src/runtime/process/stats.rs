@@ -4,14 +4,14 @@
 //! moments, so that one scan serves them all.
 
 use crate::resources::memory::{cgroup_limit, machine_bytes};
-use holdfast_agent::Observation;
+use crate::runtime::agent_link::AgentLink;
 use holdfast_api::http::BackendMetrics;
 use holdfast_guard::{memory_cgroup_of, processes};
 use nix::unistd::{SysconfVar, sysconf};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -120,7 +120,7 @@ impl Meter {
         &self,
         (backend, group): (&str, &str),
         guard: i32,
-        observations: &mpsc::Sender<Observation>,
+        agent: &AgentLink,
     ) -> ! {
         let Ok(Some(page_bytes)) = sysconf(SysconfVar::PAGE_SIZE) else { std::future::pending().await };
         let page_bytes = page_bytes.unsigned_abs();
@@ -134,7 +134,7 @@ impl Meter {
             };
             (interval, mem_limit) = (INTERVAL, mem_limit.or_else(limit));
             let private_bytes = used.resident_pages.saturating_sub(used.file_pages) * page_bytes;
-            let metrics = BackendMetrics {
+            agent.offer_metrics(BackendMetrics {
                 backend_id: backend.to_owned(),
                 mem_used: private_bytes,
                 mem_total: used.resident_pages * page_bytes,
@@ -144,11 +144,7 @@ impl Meter {
                 mem_limit: mem_limit.unwrap_or_default(),
                 cpu_used: used.cpu_ticks.saturating_sub(cpu_before).saturating_mul(TICK_NS),
                 sys_cpu: machine_ticks.saturating_sub(machine_before).saturating_mul(TICK_NS),
-            };
-            if let Ok(metrics) = serde_json::to_value(metrics) {
-                // Drop the sample if the channel is full. The next one supersedes it.
-                let _ = observations.try_send(Observation::Metrics(metrics));
-            }
+            });
         }
     }
 }
