@@ -15,20 +15,6 @@ use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::task::spawn_blocking;
 
-pub(super) enum GuardProcess {
-    /// This drone started the guard.
-    Child(ProcessHandle),
-    /// An earlier drone started the guard.
-    Adopted(ProcessHandle),
-}
-
-impl GuardProcess {
-    pub(super) fn handle(&self) -> &ProcessHandle {
-        let (Self::Child(handle) | Self::Adopted(handle)) = self;
-        handle
-    }
-}
-
 /// Returns a backend's paths and opens its guard's log, on a separate thread because the disk may hang.
 pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Result<(BackendPaths, File)> {
     let dirs = dirs.clone();
@@ -42,7 +28,7 @@ pub(super) async fn open_guard_log(dirs: &BackendsDir, backend: &str) -> io::Res
 }
 
 pub(super) struct Guard {
-    pub(super) process: GuardProcess,
+    pub(super) process: ProcessHandle,
     /// Set if the guard is this drone's child. Dropping it reaps the guard.
     pub(super) known: Option<KnownGuard>,
     /// The stream for updates, or `None` once the guard has stopped reading.
@@ -77,7 +63,7 @@ impl Guard {
         let known = family.spawn(|| unsafe { vfork::spawn(streams, kept, exec) })?;
         Ok(Self {
             // If this fails, the guard's input is closed, which makes the guard exit.
-            process: GuardProcess::Child(ProcessHandle::new(known.pid)?),
+            process: ProcessHandle::new(known.pid)?,
             known: Some(known),
             input: Some(Box::new(input)),
             output: Box::new(BufReader::new(output)),
@@ -90,7 +76,7 @@ impl Guard {
     pub(super) fn adopted(link: Link) -> Self {
         let Link { reader, writer, process, hello } = link;
         Self {
-            process: GuardProcess::Adopted(process),
+            process,
             known: None,
             input: Some(Box::new(writer)),
             output: Box::new(reader),

@@ -2,14 +2,13 @@
 //! kill its backend. The runtime cleans up after a dead guard.
 
 use super::agent_link::AgentLink;
-use super::guard_process::{Guard, GuardProcess, send_part};
+use super::guard_process::{Guard, send_part};
+use crate::inherited::adopt::ProcessHandle;
 use holdfast_agent::{Desired, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
-use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -27,10 +26,10 @@ fn kill_timeout(kill_ms: u64) -> Duration {
 /// The runtime's view of a guard's backend: processes or a container.
 pub(super) trait Held {
     /// Handles a guard's report. May return an extra observation, which is forwarded before the report.
-    fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation>;
+    fn reported(&mut self, report: &Report, guard: &ProcessHandle) -> Option<Observation>;
 
     /// Returns a pidfd of the main process, if its exit can be observed without the guard.
-    fn main_process(&self) -> Option<&AsyncFd<OwnedFd>> {
+    fn main_process(&self) -> Option<&ProcessHandle> {
         None
     }
 }
@@ -113,35 +112,34 @@ impl Watcher<'_> {
                 }
             }
         }
-        if !said.gone {
-            warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
-            // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
-            self.kill(&process);
-        } else {
+        if said.gone {
             // The guard closes its output after writing its files. Do not delay the key's release for a hung
             // disk, or for the guard's exit, in which the kernel tears down the sandbox.
             tokio::select! {
-                _ = process.handle().ended() => {}
+                _ = process.ended() => {}
                 _ = lines.next_line() => {}
                 () = sleep(GUARD_TIMEOUT_MAX) => self.kill(&process),
             }
-            tokio::spawn(async move { drop((process.handle().ended().await, known)) });
+            tokio::spawn(async move { drop((process.ended().await, known)) });
             return said;
         }
-        if let Err(e) = process.handle().ended().await {
+        warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
+        // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
+        self.kill(&process);
+        if let Err(e) = process.ended().await {
             warn!(backend = self.backend, "cannot wait for the guard: {e}");
         }
         drop(known);
         said
     }
 
-    fn kill(&self, guard: &GuardProcess) {
-        if let Err(e) = guard.handle().kill() {
+    fn kill(&self, guard: &ProcessHandle) {
+        if let Err(e) = guard.kill() {
             warn!(backend = self.backend, "cannot kill the guard: {e}");
         }
     }
 
-    async fn report(&self, line: &str, guard: &GuardProcess, held: &mut impl Held, said: &mut Ended) {
+    async fn report(&self, line: &str, guard: &ProcessHandle, held: &mut impl Held, said: &mut Ended) {
         let backend = self.backend;
         let report = match serde_json::from_str::<Report>(line) {
             Ok(report) => report,
@@ -176,9 +174,9 @@ impl Watcher<'_> {
 }
 
 /// Waits until `process` exits, or forever if it is `None`.
-async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
+async fn ended(process: Option<&ProcessHandle>) {
     match process {
-        Some(process) if process.readable().await.is_ok() => {}
+        Some(process) if process.ended().await.is_ok() => {}
         _ => std::future::pending().await,
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks a container's state from its guard's reports.
 
 use super::engine::Engine;
-use crate::runtime::guard_process::GuardProcess;
+use crate::inherited::adopt::ProcessHandle;
 use crate::runtime::permit;
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Observation, ScanTarget};
@@ -45,7 +45,7 @@ async fn allow_copying(engine: Engine, permit: PathBuf) {
 }
 
 impl Held for HeldContainer<'_> {
-    fn reported(&mut self, report: &Report, _guard: &GuardProcess) -> Option<Observation> {
+    fn reported(&mut self, report: &Report, _guard: &ProcessHandle) -> Option<Observation> {
         match report {
             Report::Started { pid } => {
                 self.is_running.send_replace(true);

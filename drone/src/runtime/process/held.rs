@@ -1,9 +1,8 @@
 //! Tracks a guard's processes, and kills them if the guard dies.
 
 use crate::disk::data_dir::BackendsDir;
-use crate::inherited::adopt::pidfd;
+use crate::inherited::adopt::{ProcessHandle, pidfd};
 use crate::runtime::evidence::note_init;
-use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::leftovers::{ChildRegistry, HUNT_INTERVAL, hunt_down, reap};
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Left, Observation, ScanTarget};
@@ -51,30 +50,27 @@ pub(super) struct HeldProcesses<'a> {
     backend: &'a str,
     contained: Contained,
     /// A pidfd that signals the main process's exit.
-    main: Option<AsyncFd<OwnedFd>>,
+    main: Option<ProcessHandle>,
     main_pid: Option<i32>,
-    /// The guard's start time, as in `KnownGuard::started`.
-    since: u64,
+    /// The guard's start time, as in `KnownGuard::started`, or `None` if an earlier drone started it.
+    since: Option<u64>,
     /// The backend's port, if it has its own network namespace.
     pub(super) isolated_port: Option<u16>,
 }
 
 impl Held for HeldProcesses<'_> {
-    fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation> {
+    fn reported(&mut self, report: &Report, guard: &ProcessHandle) -> Option<Observation> {
         let backend = self.backend;
         match report {
             Report::Contained { init_pid } => {
                 // An earlier drone's guard replays an old report, so the pid may have been reused since.
-                let is_gone = match guard {
-                    GuardProcess::Adopted(guard) => guard.has_child(*init_pid).is_ok_and(|is_init| !is_init),
-                    GuardProcess::Child(_) => false,
-                };
+                let is_gone = self.is_adopted() && guard.has_child(*init_pid).is_ok_and(|is_init| !is_init);
                 self.contained = if is_gone {
                     Contained::NamespaceGone
                 } else {
                     Contained::in_namespace(*init_pid, pidfd(*init_pid))
                 };
-                if matches!(guard, GuardProcess::Child(_)) {
+                if !self.is_adopted() {
                     note_init(self.dirs, backend, *init_pid);
                 }
             }
@@ -84,10 +80,7 @@ impl Held for HeldProcesses<'_> {
             }
             Report::Started { pid } => {
                 self.main_pid = Some(*pid);
-                // SAFETY: an `OwnedFd` keeps the same open descriptor until it is dropped.
-                let main = pidfd(*pid).and_then(|fd| unsafe {
-                    AsyncFd::register_with_interest(fd, Interest::READABLE).map_err(Into::into)
-                });
+                let main = ProcessHandle::new(*pid);
                 // Carry on without the pidfd, which only reveals the backend's exit if the guard hangs.
                 self.main = main.inspect_err(|e| debug!(backend, "cannot watch the main process: {e}")).ok();
                 return self
@@ -99,7 +92,7 @@ impl Held for HeldProcesses<'_> {
         None
     }
 
-    fn main_process(&self) -> Option<&AsyncFd<OwnedFd>> {
+    fn main_process(&self) -> Option<&ProcessHandle> {
         self.main.as_ref()
     }
 }
@@ -109,7 +102,7 @@ impl<'a> HeldProcesses<'a> {
         dirs: &'a BackendsDir,
         family: &'a ChildRegistry,
         backend: &'a str,
-        since: u64,
+        since: Option<u64>,
     ) -> Self {
         Self {
             dirs,
@@ -123,10 +116,14 @@ impl<'a> HeldProcesses<'a> {
         }
     }
 
-    /// Kills the processes of a dead guard and waits for them. `is_adopted` marks an earlier drone's guard.
-    pub(super) async fn end(mut self, is_adopted: bool) -> Left {
+    fn is_adopted(&self) -> bool {
+        self.since.is_none()
+    }
+
+    /// Kills the processes of a dead guard and waits for them.
+    pub(super) async fn end(mut self) -> Left {
         // An adopted guard's orphans do not become our children, and can be found only by their environment.
-        let may_miss = is_adopted && matches!(self.contained, Contained::Tree | Contained::Unknown);
+        let may_miss = self.is_adopted() && matches!(self.contained, Contained::Tree | Contained::Unknown);
         match std::mem::replace(&mut self.contained, Contained::NamespaceGone) {
             Contained::Namespace(init_pid, fd) => self.wait_for_namespace(init_pid, fd).await,
             Contained::NamespaceByPid(init_pid) => self.poll_namespace(init_pid).await,
@@ -134,7 +131,7 @@ impl<'a> HeldProcesses<'a> {
             Contained::Unknown | Contained::Tree => {
                 let family = self.family.clone();
                 let mark = self.dirs.mark(self.backend);
-                let since = self.since;
+                let since = self.since.unwrap_or(0);
                 hunt_down(self.backend, move || family.hunt(&mark, since)).await;
             }
         }
@@ -217,9 +214,9 @@ mod tests {
         let dirs = crate::disk::data_dir::DataDir::open(dir.path()).unwrap().backends();
         let mut init = std::process::Command::new("sleep").arg("300").spawn().unwrap();
         let pid = i32::try_from(init.id()).unwrap();
-        let mut held = HeldProcesses::new(&dirs, &family, "ba", 0);
+        let mut held = HeldProcesses::new(&dirs, &family, "ba", Some(0));
         held.contained = Contained::NamespaceByPid(pid);
-        let ending = held.end(false);
+        let ending = held.end();
         tokio::pin!(ending);
         assert!(tokio::time::timeout(HUNT_INTERVAL * 3, &mut ending).await.is_err(), "it is alive");
         init.kill().unwrap();

@@ -235,7 +235,7 @@ impl ProcessRuntime {
             ..attached.map(Attached::for_guard).transpose()?.unwrap_or_default()
         };
         let guard = Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)?;
-        spec.serve_socket(socket, Members::BelowGuard(guard.process.handle().pid()));
+        spec.serve_socket(socket, Members::BelowGuard(guard.process.pid()));
         Ok(guard)
     }
 
@@ -311,13 +311,12 @@ impl ProcessRuntime {
 
     /// Supervises a backend until none of its processes can be found.
     async fn watch(&self, backend: &str, guard: Guard, first: Desired, agent: &AgentLink) -> Left {
-        let is_adopted = guard.known.is_none();
-        let since = guard.known.as_ref().map_or(0, |known| known.started);
+        let since = guard.known.as_ref().map(|known| known.started);
         let mut held = HeldProcesses::new(&self.dirs, &self.family, backend, since);
         held.isolated_port = guard.isolated_port;
         let watcher = Watcher { backend, agent };
         let group = self.group(backend);
-        let report_usage = self.meter.report_usage((backend, &group), guard.process.handle().pid(), agent);
+        let report_usage = self.meter.report_usage((backend, &group), guard.process.pid(), agent);
         let ended = tokio::select! {
             ended = watcher.watch(guard, first, &mut held) => ended,
             never = report_usage => match never {},
@@ -331,7 +330,7 @@ impl ProcessRuntime {
         }
         agent.tell(Observation::Failed(GUARD_DIED.to_owned())).await;
         lift_cpu_limit(&group);
-        let left = held.end(is_adopted).await;
+        let left = held.end().await;
         remove_groups(&group);
         left
     }
