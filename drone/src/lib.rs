@@ -43,6 +43,7 @@
 //!    only for an earlier backend of its own key.
 
 mod backend_socket;
+mod blocking;
 mod channels;
 mod config;
 mod disk;

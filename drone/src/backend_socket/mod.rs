@@ -28,6 +28,7 @@ pub use caller::Members;
 pub use paths::{Bound, Reach, SOCKET_NAME, read_awake, remove};
 pub use request::check_socket_request;
 
+use crate::blocking::run_blocking;
 use crate::channels::event::Event;
 use crate::disk::data_dir::BackendsDir;
 use alarms::BackendAlarm;
@@ -162,7 +163,7 @@ impl BackendSocket {
             let mut pauses = server::FAILURE_PAUSES;
             for attempt in 0u64.. {
                 let dir = socket.dir();
-                match blocking(&DISK_THREADS, move || paths::bind(&dir)).await {
+                match run_blocking(&DISK_THREADS, move || paths::bind(&dir)).await {
                     Ok(listener) => return socket.serve(listener, members),
                     Err(e) if e.kind() == io::ErrorKind::NotFound => return,
                     Err(e) if attempt == 0 => {
@@ -208,14 +209,4 @@ impl BackendSocket {
     fn dir(&self) -> PathBuf {
         self.services.dirs.path().join(&self.backend)
     }
-}
-
-/// Runs `work` on a blocking thread, which keeps its permit of `threads` even if the future is dropped.
-async fn blocking<T: Send + 'static>(
-    threads: &'static Semaphore,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    // The semaphore is never closed.
-    let permit = threads.acquire().await;
-    spawn_blocking(move || (work(), permit).0).await?
 }

@@ -2,7 +2,8 @@
 
 use super::refusal::{Refusal, RefusalKind};
 use super::request::SocketRequest;
-use super::{BackendSocket, DISK_THREADS, blocking, paths};
+use super::{BackendSocket, DISK_THREADS, paths};
+use crate::blocking::run_blocking;
 use crate::channels::event::Event;
 use governor::Quota;
 use holdfast_api::alarms::AlarmTime;
@@ -88,9 +89,10 @@ impl BackendSocket {
         };
         let dir = self.dir();
         let until_boot_ms = self.services.clock.to_boot_ms(until);
-        blocking(&DISK_THREADS, move || (paths::write_awake(&dir, until_boot_ms), permit).0).await.map_err(
-            |e| RefusalKind::Unavailable.because(format!("it would not outlast a reload of the drone: {e}")),
-        )
+        let write = move || (paths::write_awake(&dir, until_boot_ms), permit).0;
+        run_blocking(&DISK_THREADS, write).await.map_err(|e| {
+            RefusalKind::Unavailable.because(format!("it would not outlast a reload of the drone: {e}"))
+        })
     }
 
     async fn change_alarm(&self, time: Option<AlarmTime>) -> Result<Value, Refusal> {

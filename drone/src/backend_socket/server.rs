@@ -1,7 +1,8 @@
 //! Accepts and limits connections to a backend's socket. Each carries one request, so none is ever idle.
 
 use super::refusal::{Refusal, RefusalKind};
-use super::{BackendSocket, CONNECTIONS_MAX, Members, blocking};
+use super::{BackendSocket, CONNECTIONS_MAX, Members};
+use crate::blocking::run_blocking;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use holdfast_api::backoff::Backoff;
 use holdfast_guard::open_files::{SOCKET_CONNECTIONS_OWN, SOCKET_CONNECTIONS_SHARED};
@@ -108,7 +109,7 @@ pub(super) async fn accept_forever(
 async fn check_caller(stream: &UnixStream, members: Arc<Members>) -> Result<(), Refusal> {
     // A process outside the drone's PID namespace has the id 0, which no process has.
     let pid = stream.peer_cred().map(|peer| peer.pid().unwrap_or(0));
-    match blocking(&CHECK_THREADS, move || members.include(pid?)).await {
+    match run_blocking(&CHECK_THREADS, move || members.include(pid?)).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(RefusalKind::WrongCaller.because("the caller is not a process of this backend")),
         Err(e) => Err(RefusalKind::Unavailable.because(format!("cannot identify the caller: {e}"))),

@@ -2,6 +2,7 @@
 
 use super::save_waiter::SaveWaiter;
 use super::working_copies::{OtherStore, WorkingCopies, noted_at, overwrite_note, read_note};
+use crate::blocking::run_blocking;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, WorkingCopy, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{Notify, OwnedMutexGuard, RwLock, Semaphore, mpsc, oneshot};
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Limits the threads that block on working copies, so that a hung disk leaves the drone some threads.
@@ -24,8 +25,7 @@ static THREADS: Semaphore = Semaphore::const_new(64);
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let permit = THREADS.acquire().await;
-    spawn_blocking(move || (work(), permit).0).await?
+    run_blocking(&THREADS, work).await
 }
 
 /// The task that captures and uploads a running backend's files. It needs no lock on the working copy,

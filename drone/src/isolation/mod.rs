@@ -16,6 +16,7 @@ pub use settings::{
     CannotIsolate, check_firewall, check_isolation, check_isolation_defaults, network_config,
 };
 
+use crate::blocking::run_blocking;
 use crate::config::Config;
 use crate::disk::data_dir::BackendsDir;
 use crate::resources::ports::own_ip;
@@ -224,15 +225,13 @@ impl Isolation {
         let isolation = self.clone();
         let attached = async {
             let network = self.network().await?;
-            let permit = ATTACHING.acquire().await.map_err(io::Error::other)?;
-            let thread = spawn_blocking(move || -> io::Result<Attached> {
-                let _permit = permit;
+            let attach = move || -> io::Result<Attached> {
                 // Apply the latest address list first, so that it covers this backend from its first packet.
                 isolation.apply_addresses(&network)?;
                 let (attachment, namespace) = work(&network)?;
                 Ok(isolation.hold(&network, attachment, namespace))
-            });
-            thread.await?
+            };
+            run_blocking(&ATTACHING, attach).await
         };
         let too_late = |_| Err(io::Error::other(format!("no response within {ATTACH_MAX:?}")));
         let attached = timeout(ATTACH_MAX, attached).await.unwrap_or_else(too_late);

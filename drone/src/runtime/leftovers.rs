@@ -4,6 +4,7 @@
 //! leftover, unless it is a guard or predates the drone (a shell may `exec` the drone).
 
 use super::evidence::Suspects;
+use crate::blocking::run_blocking;
 use crate::disk::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::inherited::orphans::guards;
 use crate::resources::ports::with_port_lock;
@@ -21,7 +22,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 /// How often to scan for a killed guard's processes, when nothing signals their exit.
@@ -231,12 +231,7 @@ pub(super) async fn hunt_down(
 ) {
     let mut hunt = Hunt::default();
     loop {
-        let (permit, look) = (LOOKS.acquire().await, look.clone());
-        let looked = spawn_blocking(move || {
-            let _permit = permit;
-            look()
-        });
-        let looked = looked.await.map_err(io::Error::other).flatten();
+        let looked = run_blocking(&LOOKS, look.clone()).await;
         let Some(pause) = hunt.next(looked, |problem| warn!(backend, "{problem}")) else { return };
         tokio::time::sleep(pause).await;
     }

@@ -15,6 +15,7 @@
 //! `a/b` with a link. With `--backend-user` a guard follows no link either, but a container engine does: see
 //! [`MountField::check_is_flat`].
 
+use crate::blocking::run_blocking;
 use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::Credentials;
 use nix::errno::Errno;
@@ -28,7 +29,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 const FIELD: &str = "executable.mount";
@@ -142,14 +142,7 @@ fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
 
 /// Runs blocking `work` on the base's file system, with a timeout.
 async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    let done = async {
-        let permit = THREADS.acquire().await;
-        let work = move || {
-            let _permit = permit;
-            work()
-        };
-        spawn_blocking(work).await.map_err(io::Error::other)
-    };
+    let done = run_blocking(&THREADS, move || Ok(work()));
     let hangs = |_| io::Error::other(format!("no response within {WAIT_MAX:?}"));
     tokio::time::timeout(WAIT_MAX, done).await.map_err(hangs)?
 }
