@@ -10,7 +10,7 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_socket::Numbered;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a read or a change of an alarm is retried.
@@ -18,27 +18,11 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
 
 /// Carries the alarm queries of all backends to the controller.
-pub struct AlarmLink {
-    queries: QueryLink<AlarmReply>,
-}
+pub type AlarmLink = QueryLink<AlarmReply>;
 
 impl Default for AlarmLink {
     fn default() -> Self {
-        Self { queries: QueryLink::new(QUERIES_MAX) }
-    }
-}
-
-impl AlarmLink {
-    pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
-        self.queries.set_session(Some(sender));
-    }
-
-    pub fn end_session(&self) {
-        self.queries.set_session(None);
-    }
-
-    pub fn take_reply(&self, reply: Numbered<AlarmReply>) {
-        self.queries.take_reply(reply);
+        Self::new(QUERIES_MAX)
     }
 }
 
@@ -126,10 +110,10 @@ impl BackendAlarm {
         let body = AlarmQuery { backend: self.backend.clone(), token: self.token, action: action.clone() };
         let message = move |id: u64| MessageFromDrone::AlarmQuery(Numbered { id, body });
         let reply = if matches!(action, AlarmAction::Wait {}) {
-            self.link.queries.long_poll(message).await
+            self.link.long_poll(message).await
         } else {
             let permit = Arc::clone(&self.permit).acquire_owned().await.ok();
-            self.link.queries.query(message, permit).await
+            self.link.query(message, permit).await
         };
         reply.unwrap_or_else(|| Err(AlarmFailure::Failed("the session has ended".to_owned())))
     }

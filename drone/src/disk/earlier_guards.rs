@@ -29,10 +29,6 @@ impl EarlierGuards {
         Ok(found)
     }
 
-    pub(crate) fn backends(&self) -> impl Iterator<Item = &String> {
-        self.pids.keys()
-    }
-
     pub(crate) fn processes(&self) -> &HashMap<String, Vec<i32>> {
         &self.pids
     }

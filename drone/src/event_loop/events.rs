@@ -21,7 +21,7 @@ impl EventLoop {
                 if let Some(files) = &self.files {
                     files.begin_session(&sender);
                 }
-                self.alarms.begin_session(&sender);
+                self.alarms.set_session(Some(&sender));
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -49,7 +49,7 @@ impl EventLoop {
                 self.session = None;
                 self.output = None;
                 self.log_readers.end_all();
-                self.alarms.end_session();
+                self.alarms.set_session(None);
                 if let Some(files) = &self.files {
                     files.end_session();
                 }

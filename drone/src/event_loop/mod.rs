@@ -130,6 +130,7 @@ impl EventLoop {
     ) -> Result<Self, EventLoopError> {
         let WithFiles { inner: runtime, keeper: files } = backends.clone();
         let dirs = data_dir.backends();
+        let guarded = dirs.earlier_guards.get().into_iter().flat_map(|all| all.processes().keys());
         let start = Start {
             clock,
             incarnation: incarnation.to_owned(),
@@ -139,7 +140,7 @@ impl EventLoop {
                 None
             }),
             found: dirs.names().map_err(EventLoopError::List)?,
-            guarded: dirs.earlier_guards.get().iter().flat_map(|all| all.backends()).cloned().collect(),
+            guarded: guarded.cloned().collect(),
             seed: rand::random(),
         };
         let (agent, first) = Agent::new(start, clock.now_ms());

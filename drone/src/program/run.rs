@@ -411,12 +411,12 @@ async fn run_on(
     if let Some(address) = config.metrics_listen {
         tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files.clone()));
     }
-    let session =
-        Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
-            .with_condition(checks.condition())
-            .with_test_port(test_port)
-            .with_files(files)
-            .with_addresses(isolation.as_ref().map(Isolation::addresses));
+    let mut session =
+        Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings());
+    session.condition = checks.condition();
+    session.test_port = Some(test_port);
+    session.files = files;
+    session.addresses = isolation.as_ref().map(Isolation::addresses);
     let stop = CancellationToken::new();
     let signals = tokio::spawn(forward_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));

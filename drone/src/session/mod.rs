@@ -112,14 +112,18 @@ pub struct Session {
     /// The length of the last timeout in opening a session, which the next attempt doubles. Reset on success.
     timed_out_after: Mutex<Duration>,
     holdings: watch::Receiver<Holdings>,
-    condition: watch::Receiver<DroneCondition>,
+    /// The results of the drone's health checks, which the session reports.
+    pub(crate) condition: watch::Receiver<DroneCondition>,
     /// The backends' IP, until a controller has listed the ports that proxies may route to at that address.
     /// No session is resumed before then.
     asks_ports_at: Mutex<Option<IpAddr>>,
-    /// Publishes the cluster's addresses, if the drone needs them for isolated backends.
-    addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
-    test_port: Option<mpsc::Sender<TestPortRequest>>,
-    files: Option<Arc<FilesKeeper>>,
+    /// If set, the session requests the cluster's addresses and publishes them here, for isolated backends.
+    pub(crate) addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
+    /// Takes the controllers' requests for a test port.
+    pub(crate) test_port: Option<mpsc::Sender<TestPortRequest>>,
+    /// Takes messages about files directly. Each saved write needs a job and a reply, and going through the
+    /// event loop would cost two thread switches and a step of the agent.
+    pub(crate) files: Option<Arc<FilesKeeper>>,
 }
 
 impl Session {
@@ -148,27 +152,6 @@ impl Session {
             test_port: None,
             files: None,
         }
-    }
-
-    /// Also reports the results of the drone's health checks.
-    pub(crate) fn with_condition(self, condition: watch::Receiver<DroneCondition>) -> Self {
-        Self { condition, ..self }
-    }
-
-    /// Also requests the cluster's addresses, and publishes them to `addresses`.
-    pub(crate) fn with_addresses(self, addresses: Option<watch::Sender<Option<ClusterAddresses>>>) -> Self {
-        Self { addresses, ..self }
-    }
-
-    /// Also forwards the controllers' requests for a test port.
-    pub(crate) fn with_test_port(self, test_port: mpsc::Sender<TestPortRequest>) -> Self {
-        Self { test_port: Some(test_port), ..self }
-    }
-
-    /// Passes messages about files straight to the [`FilesKeeper`]. Each saved write needs a job and a reply,
-    /// and going through the event loop would cost two thread switches and a step of the agent.
-    pub(crate) fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
-        Self { files, ..self }
     }
 
     fn room_ms(&self) -> Option<u64> {
