@@ -201,6 +201,12 @@ pub enum Content {
     NoFile,
 }
 
+impl Content {
+    pub fn bytes(&self) -> Option<&[u8]> {
+        if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
+    }
+}
+
 /// The contents of a backend's directory.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
@@ -258,11 +264,7 @@ fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     if found.guarded {
         return DirVerdict::Guarded(record);
     }
-    let reports = match &found.outcome {
-        Content::Bytes(bytes) => outcome(bytes),
-        Content::None | Content::NoFile => None,
-    };
-    match reports {
+    match found.outcome.bytes().and_then(outcome) {
         Some(reports) => DirVerdict::Ended(record, reports),
         None => DirVerdict::Unguarded(record),
     }

@@ -8,7 +8,6 @@
 
 use crate::disk::small_files;
 use crate::random_id::random_id;
-use holdfast_agent::Content;
 use holdfast_guard::path_in;
 use holdfast_guard::processes::if_there;
 use nix::fcntl::{OFlag, open};
@@ -131,10 +130,8 @@ pub(super) fn write_awake(backend_dir: &Path, until_boot_ms: i64) -> io::Result<
 
 /// Reads the time until which an earlier drone kept the backend awake, in milliseconds of `CLOCK_BOOTTIME`.
 pub fn read_awake(backend_dir: &Path) -> io::Result<Option<i64>> {
-    Ok(match small_files::read(&backend_dir.join(AWAKE), 8)? {
-        Content::Bytes(bytes) => <[u8; 8]>::try_from(bytes).ok().map(i64::from_be_bytes),
-        Content::None | Content::NoFile => None,
-    })
+    let content = small_files::read(&backend_dir.join(AWAKE), 8)?;
+    Ok(content.bytes().and_then(|bytes| <[u8; 8]>::try_from(bytes).ok()).map(i64::from_be_bytes))
 }
 
 #[cfg(test)]

@@ -38,6 +38,7 @@ use holdfast_agent::{Content, FileId, JOURNAL};
 use holdfast_files::remove_tree;
 use holdfast_guard::WORK;
 use holdfast_guard::output::{KEPT_BYTES, older, shorten};
+use holdfast_guard::processes::if_there;
 use nix::fcntl::{Flock, FlockArg};
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
@@ -267,12 +268,8 @@ impl BackendsDir {
             // Treat unarchived output like a running backend's, so that a noisy backend cannot evict it.
             let is_running = is_running || paths.dir.join(UNARCHIVED).exists();
             for (path, is_current) in [(older(&paths.output_log), false), (paths.output_log, true)] {
-                match fs::metadata(&path) {
-                    Ok(meta) => {
-                        outputs.push(OutputFile { is_running, is_current, changed, bytes: meta.len(), path });
-                    }
-                    Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-                    Err(e) => failures.add(&path, &e),
+                if let Some(meta) = failures.note(&path, if_there(fs::metadata(&path))).flatten() {
+                    outputs.push(OutputFile { is_running, is_current, changed, bytes: meta.len(), path });
                 }
             }
         }
@@ -370,11 +367,9 @@ pub(crate) fn has_guard(guard_log: &Path) -> bool {
 
 /// Empties `log` if it exceeds `bytes_max`. Its writers append, so they continue at the new end.
 fn empty_if_longer(log: &Path, bytes_max: u64) -> io::Result<()> {
-    match fs::metadata(log) {
-        Ok(meta) if meta.len() > bytes_max => OpenOptions::new().write(true).open(log)?.set_len(0),
-        Ok(_) => Ok(()),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(e),
+    match if_there(fs::metadata(log))? {
+        Some(meta) if meta.len() > bytes_max => OpenOptions::new().write(true).open(log)?.set_len(0),
+        _ => Ok(()),
     }
 }
 

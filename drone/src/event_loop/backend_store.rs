@@ -9,7 +9,7 @@ use crate::disk::data_dir::{
     BackendsDir, GUARD_LOG, STAGING_PREFIX, UNARCHIVED, file_id, has_guard, is_over,
 };
 use crate::disk::small_files::{read, replace, write_synced};
-use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_agent::{END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_files::remove_tree;
 use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
@@ -130,10 +130,8 @@ impl BackendsDir {
     /// Reads a backend's record, even after it has finished, since proxies may still route to its port.
     pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
-            match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
-                Ok(Content::Bytes(bytes)) => Record::decode(&bytes).ok(),
-                _ => None,
-            }
+            let journal = read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX).ok()?;
+            Record::decode(journal.bytes()?).ok()
         })
     }
 

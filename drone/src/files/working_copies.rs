@@ -14,7 +14,6 @@
 
 use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
-use holdfast_agent::Content;
 use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
@@ -205,27 +204,22 @@ impl WorkingCopies {
 
     /// Durably reassigns the key's working copy to this store.
     pub(super) fn adopt(&self, key: &KeyConfig) -> io::Result<()> {
-        let dir = self.dir_of(key);
-        let new = dir.join(KEY).with_extension("new");
-        self.write_key(&new, key)?;
-        fs::rename(new, dir.join(KEY))?;
-        sync_dir(&dir)
+        small_files::replace(&self.dir_of(key), KEY, &self.encode_key(key)?)
     }
 
-    fn write_key(&self, path: &Path, key: &KeyConfig) -> io::Result<()> {
-        let owner = WorkingCopyKey {
+    fn encode_key(&self, key: &KeyConfig) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(&WorkingCopyKey {
             namespace: key.namespace.clone(),
             name: key.name.clone(),
             store: self.store.clone(),
-        };
-        write_synced(path, &serde_json::to_vec(&owner)?)
+        })
     }
 
     /// Starts a new working copy. Syncs its metadata files, so that it is still usable after a power loss.
     pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &WorkingCopyMeta) -> io::Result<Incoming> {
         self.place(COPIES)?;
         let incoming = self.incoming()?;
-        self.write_key(&incoming.dir.join(KEY), key)?;
+        write_synced(&incoming.dir.join(KEY), &self.encode_key(key)?)?;
         write_synced(&incoming.dir.join(NOTE), &encode(note)?)?;
         Ok(incoming)
     }
@@ -325,8 +319,7 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
 /// key its working copy.
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
-        Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),
-        Ok(Content::None | Content::NoFile) => Ok(None),
+        Ok(content) => Ok(content.bytes().and_then(|bytes| serde_json::from_slice(bytes).ok())),
         Err(e) if e.kind() == ErrorKind::NotADirectory || e.raw_os_error() == Some(libc::EIO) => Ok(None),
         Err(e) => Err(e),
     }

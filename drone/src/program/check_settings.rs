@@ -19,7 +19,7 @@ use crate::program::run::{
 use crate::runtime::docker::{check_engine, check_engine_isolates};
 use crate::runtime::mount_base;
 use futures::future::join_all;
-use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};
+use holdfast_agent::{JOURNAL, JOURNAL_BYTES_MAX, Record};
 use holdfast_api::offer::check_labels;
 use holdfast_files::Members;
 use holdfast_guard::probe;
@@ -123,10 +123,8 @@ fn journals(data_dir: &Path) -> Vec<Option<Record>> {
     let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
     entries
         .filter(|entry| !entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX))
-        .filter_map(|entry| match small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX) {
-            Ok(Content::Bytes(bytes)) => Some(Record::decode(&bytes).ok()),
-            _ => None,
-        })
+        .filter_map(|entry| small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX).ok())
+        .filter_map(|journal| journal.bytes().map(|bytes| Record::decode(bytes).ok()))
         .collect()
 }
 

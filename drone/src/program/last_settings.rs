@@ -5,7 +5,6 @@
 
 use crate::config::{Config, RuntimeKind};
 use crate::disk::small_files;
-use holdfast_agent::Content;
 use holdfast_guard::processes;
 use serde::{Deserialize, Serialize};
 use std::ffi::{OsStr, OsString};
@@ -57,10 +56,8 @@ impl LastSettings {
 
     /// Returns the settings of the drone with `pid`, or of the last drone on `data_dir` if `pid` is `None`.
     pub fn find(data_dir: &Path, pid: Option<i32>) -> Option<Self> {
-        let noted = match small_files::read(&data_dir.join(FILE), FILE_BYTES_MAX) {
-            Ok(Content::Bytes(bytes)) => serde_json::from_slice::<Self>(&bytes).ok(),
-            _ => None,
-        };
+        let content = small_files::read(&data_dir.join(FILE), FILE_BYTES_MAX).unwrap_or_default();
+        let noted = content.bytes().and_then(|bytes| serde_json::from_slice::<Self>(bytes).ok());
         match noted.filter(|noted| pid.is_none_or(|pid| pid.unsigned_abs() == noted.pid)) {
             Some(noted) => Some(Self { data_dir: data_dir.to_owned(), ..noted }),
             None => Self::of_process(pid?),

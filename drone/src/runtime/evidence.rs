@@ -2,9 +2,7 @@
 
 use crate::disk::data_dir::{BackendsDir, file_id};
 use crate::disk::small_files;
-use holdfast_agent::{
-    CONTAINER_NOTE, ContainerNote, Content, Evidence, FileId, JOURNAL_BYTES_MAX, Proof, Record,
-};
+use holdfast_agent::{CONTAINER_NOTE, ContainerNote, Evidence, FileId, JOURNAL_BYTES_MAX, Proof, Record};
 use holdfast_guard::INIT_NAME;
 use holdfast_guard::processes::{self, Process};
 use std::io;
@@ -39,19 +37,14 @@ fn time_offsets() -> io::Result<String> {
 
 fn noted_init(dirs: &BackendsDir, backend: &str) -> Option<u64> {
     let note = small_files::read(&dirs.path().join(backend).join(INIT_NOTE), JOURNAL_BYTES_MAX).ok()?;
-    let Content::Bytes(bytes) = note else { return None };
-    let (started, offsets) = std::str::from_utf8(&bytes).ok()?.split_once('\n')?;
+    let (started, offsets) = std::str::from_utf8(note.bytes()?).ok()?.split_once('\n')?;
     if time_offsets().ok()? == offsets { started.parse().ok() } else { None }
 }
 
 pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence> {
     let note = dirs.path().join(backend).join(CONTAINER_NOTE);
-    let record = match dirs.look(backend)?.journal {
-        Content::Bytes(bytes) => Record::decode(&bytes).ok(),
-        Content::None | Content::NoFile => None,
-    };
     Ok(Evidence {
-        record,
+        record: dirs.look(backend)?.journal.bytes().and_then(|bytes| Record::decode(bytes).ok()),
         guard_log: std::fs::metadata(dirs.guard_log(backend)).ok().as_ref().map(file_id),
         container_note: small_files::read(&note, JOURNAL_BYTES_MAX)?,
         pid_namespace: visible_pid_namespace(),

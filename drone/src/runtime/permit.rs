@@ -15,6 +15,7 @@
 //! but Docker, `permit.mount` therefore stays a dangling link.
 
 use bollard::models::DeviceMapping;
+use holdfast_guard::processes::if_there;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::symlink;
@@ -62,17 +63,13 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
 
 /// Undoes [`allow_copying`]. Release 0.3 applied it with every engine, and its containers may still exist.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
-    match fs::symlink_metadata(mount(dir)) {
-        Ok(source) if source.is_file() => fs::remove_file(mount(dir)),
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+    match if_there(fs::symlink_metadata(mount(dir)))? {
+        Some(source) if source.is_file() => fs::remove_file(mount(dir)),
         _ => Ok(()),
     }
 }
 
 /// Removes the permit if it exists, so that the container can never be started again.
 pub(super) async fn remove(permit: &Path) -> io::Result<()> {
-    match tokio::fs::remove_file(permit).await {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
-    }
+    if_there(tokio::fs::remove_file(permit).await).map(drop)
 }

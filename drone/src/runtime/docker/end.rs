@@ -62,7 +62,7 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
     match timeout(REMOVE_MAX, docker.remove_container(id, Some(options))).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(EngineError::DockerResponseServerError { status_code: 404, .. })) => Ok(()),
+        Ok(Err(e)) if is_not_found(&e) => Ok(()),
         Ok(Err(e)) => Err(e.into()),
         Err(_) => Err(EndError::TooLong),
     }

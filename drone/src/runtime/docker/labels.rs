@@ -1,5 +1,6 @@
 //! The labels that identify this drone's containers.
 
+use crate::disk::data_id::boot_id;
 use crate::runtime::BackendSpec;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +25,6 @@ pub struct Owner {
 
 impl Owner {
     pub(super) fn labels(&self, spec: &BackendSpec, dir: &Path) -> HashMap<String, String> {
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         [
             (CLUSTER, self.cluster.clone()),
             (DRONE, self.drone.clone()),
@@ -32,7 +32,7 @@ impl Owner {
             (KEY_NAME, spec.key.name.clone()),
             (KEY_NAMESPACE, spec.key.namespace.clone()),
             (TOKEN, spec.token.to_string()),
-            (BOOT_ID, boot_id.trim().to_owned()),
+            (BOOT_ID, boot_id().unwrap_or_default()),
             (DIR, dir.to_string_lossy().into_owned()),
         ]
         .map(|(name, value)| (name.to_owned(), value))
