@@ -183,7 +183,7 @@ impl Tracker {
     pub fn forget(&mut self, backend: &str) {
         self.awake_until.remove(backend);
         if let Some(Watched { sent: Some(sent), .. }) = self.backends.remove(backend) {
-            self.no_longer_in_flight(sent.activity_id, backend);
+            self.in_flight.remove_member(&sent.activity_id, backend);
         }
         self.due.set(&backend.to_owned(), None);
     }
@@ -243,7 +243,7 @@ impl Tracker {
                 let again_at_ms = now_ms + backoff.next_pause().as_millis() as i64;
                 let sent = Sent { activity_id, notice, again_at_ms, backoff };
                 if let Some(before) = watched.sent.replace(sent) {
-                    self.no_longer_in_flight(before.activity_id, &id);
+                    self.in_flight.remove_member(&before.activity_id, &id);
                 }
                 self.in_flight.entry(activity_id).or_default().insert(id.clone());
             }
@@ -292,15 +292,6 @@ impl Tracker {
     fn plan(&mut self, backend: &str, now_ms: i64) {
         let at_ms = self.backends.get(backend).and_then(|watched| watched.due_at(now_ms));
         self.due.set(&backend.to_owned(), at_ms);
-    }
-
-    fn no_longer_in_flight(&mut self, activity_id: i64, backend: &str) {
-        if let Some(backends) = self.in_flight.get_mut(&activity_id) {
-            backends.remove(backend);
-            if backends.is_empty() {
-                self.in_flight.remove(&activity_id);
-            }
-        }
     }
 }
 

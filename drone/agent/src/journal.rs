@@ -219,7 +219,7 @@ pub struct Found {
 }
 
 /// The ids of the current boot and data directory, which tell a reboot apart from another machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Boot {
     pub id: String,
     /// The data directory's random id, which is valid on this machine only: see the drone's module `data_id`.

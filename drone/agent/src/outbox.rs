@@ -90,12 +90,7 @@ impl Outbox {
 
     pub fn acknowledged(&mut self, event_id: i64) -> Option<BackendEvent> {
         let event = self.take(event_id)?;
-        if let Some(of_backend) = self.by_backend.get_mut(&event.backend_id) {
-            of_backend.remove(&event_id);
-            if of_backend.is_empty() {
-                self.by_backend.remove(&event.backend_id);
-            }
-        }
+        self.by_backend.remove_member(&event.backend_id, &event_id);
         Some(event)
     }
 

@@ -100,6 +100,20 @@ impl<K: Ord, V> Table<K, V> {
     }
 }
 
+impl<K: Ord, V: Ord> Table<K, BTreeSet<V>> {
+    /// Removes `member` from the set of `key`, and the set itself once it is empty.
+    pub fn remove_member<Q: Ord + ?Sized>(&mut self, key: &K, member: &Q)
+    where
+        V: Borrow<Q>,
+    {
+        let Some(members) = self.get_mut(key) else { return };
+        members.remove(member);
+        if members.is_empty() {
+            self.remove(key);
+        }
+    }
+}
+
 /// A timer queue with at most one time for each key.
 #[derive(Debug)]
 pub struct Schedule<K> {

@@ -150,18 +150,9 @@ impl Agent {
     /// Stops renewing the key of a backend whose end cannot be reported. The drone keeps listing the backend
     /// until the key has expired.
     pub(super) fn let_expire(&mut self, id: &str, now: i64) {
-        let Some(backend) = self.backends.get_mut(id) else { return };
-        backend.phase = Phase::Unreported;
-        backend.desired = None;
-        backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
-        self.keeper.ended(id);
-        self.activity.forget(id);
-        self.drains.remove(id);
-        self.confirmed(id);
+        self.release(id, Phase::Unreported);
         self.admission.adopted(id, i64::MAX);
         self.timers.set(&id.to_owned(), Some(now.saturating_add_unsigned(EXPIRY_MS_MAX)));
-        self.alive -= 1;
         self.finish_move(now);
     }
 

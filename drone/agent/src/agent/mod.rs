@@ -543,35 +543,36 @@ impl Agent {
         if !backend.is_alive() {
             return;
         }
-        backend.phase = Phase::Over;
-        backend.desired = None;
-        backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         // Acknowledge all pending actions, since the backend's end has carried them out.
         let acks = std::mem::take(&mut backend.spawn_acks).into_iter();
         let acks: Vec<String> = acks.chain(backend.end_acks.drain(..).map(|(id, _)| id)).collect();
+        self.release(id, Phase::Over);
         for action_id in acks {
             self.acknowledge(action_id);
         }
+        self.timers.set(&id.to_owned(), None);
+        self.finish_move(now);
+    }
+
+    /// Stops supervising a backend and renewing its key. `phase` is one in which it is not alive.
+    fn release(&mut self, id: &str, phase: Phase) {
+        let Some(backend) = self.backends.get_mut(id) else { return };
+        backend.phase = phase;
+        backend.desired = None;
+        backend.connections_watched = false;
+        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         self.keeper.ended(id);
         self.activity.forget(id);
         self.drains.remove(id);
-        self.timers.set(&id.to_owned(), None);
         self.confirmed(id);
         self.alive -= 1;
-        self.finish_move(now);
     }
 
     /// Lets spawns for an inherited backend's key proceed. Called once that backend's lease renewal is
     /// answered, or the backend has ended.
     fn confirmed(&mut self, id: &str) {
         let Some(key) = self.backends.get_mut(id).and_then(|backend| backend.delays.take()) else { return };
-        if let Some(delaying) = self.delaying.get_mut(&key) {
-            delaying.remove(id);
-            if delaying.is_empty() {
-                self.delaying.remove(&key);
-            }
-        }
+        self.delaying.remove_member(&key, id);
     }
 
     /// Converts an inherited backend's deadlines to this process's drone time, with a renewal due at once.

@@ -14,8 +14,10 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
 const OWN_SAVES_MAX: usize = 1_024;
 
 /// Who may write to the working copy. The parent module has the state diagram.
+#[derive(Default)]
 enum WorkingCopyState {
     /// The backend that last had the working copy may still have processes.
+    #[default]
     Unverified,
     /// A backend that this process has started is using the working copy.
     Lent,
@@ -45,6 +47,7 @@ pub(super) enum FinalSave {
 }
 
 /// This drone process's state for one key's files.
+#[derive(Default)]
 pub struct WorkingCopy {
     pub(super) boot: Boot,
     state: WorkingCopyState,
@@ -75,22 +78,7 @@ pub struct WorkingCopy {
 
 impl WorkingCopy {
     pub fn new(boot: Boot) -> Self {
-        Self {
-            boot,
-            state: WorkingCopyState::Unverified,
-            note: None,
-            backends: 0,
-            backlog: Backlog::default(),
-            compared_at: None,
-            may_be_open: false,
-            last_attempt: None,
-            last_committed: None,
-            own_saves: None,
-            may_be_unchanged: false,
-            closed_head: None,
-            has_disk_failed: false,
-            awaits_operator: false,
-        }
+        Self { boot, ..Self::default() }
     }
 
     /// Registers a downloaded or inherited working copy. If it is open, its backend may still be writing.
