@@ -43,19 +43,11 @@ pub const RENEW_COALESCE_MS: i64 = 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Duty {
     /// Ask the controllers to renew, with the time given to [`LeaseKeeper::due`] as `local_time`.
-    RenewNow {
-        backend: String,
-        token: u64,
-    },
+    RenewNow { backend: String, token: u64 },
     /// Terminate the backend gracefully. It is killed at the hard deadline.
-    SoftTerminate {
-        backend: String,
-        reason: TerminationReason,
-    },
-    HardTerminate {
-        backend: String,
-        reason: TerminationReason,
-    },
+    SoftTerminate { backend: String, reason: TerminationReason },
+    /// Kill the backend at once: its hard deadline has passed, or it has lost its key.
+    HardTerminate { backend: String, reason: TerminationReason },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 #[derive(Debug)]
 pub enum Event {
+    /// A session has begun or ended, or has a message for the event loop.
     Session(SessionEvent),
     /// The controller's list of ports that proxies may still route to.
     RoutedPorts(RoutedPorts),
@@ -35,10 +36,7 @@ pub enum Event {
         reply: oneshot::Sender<Option<i64>>,
     },
     /// A command runs in a backend, which therefore counts as in use.
-    InUse {
-        backend: String,
-        for_ms: i64,
-    },
+    InUse { backend: String, for_ms: i64 },
     /// An input for the agent from one of a backend's tasks.
     Learned(Input),
     /// A backend's directory or journal could not be created, so its port is free again.
@@ -69,11 +67,8 @@ pub enum SessionEvent {
         /// The low-priority queue for backend output, which is sent only while `sender` is empty.
         output: mpsc::Sender<MessageFromDrone>,
     },
-    Message {
-        session: u64,
-        message: MessageToDrone,
-    },
-    Lost {
-        session: u64,
-    },
+    /// A controller's message that the session does not handle itself.
+    Message { session: u64, message: MessageToDrone },
+    /// The session's socket has closed, or the drone has moved to another controller.
+    Lost { session: u64 },
 }

@@ -15,22 +15,13 @@ pub enum Input {
     /// Only time has passed.
     Tick,
     /// A controller has answered the handshake. Sessions are numbered in the order of their handshakes.
-    Connected {
-        session: u64,
-        handshake: ControllerHandshake,
-    },
-    Message {
-        session: u64,
-        message: Box<MessageToDrone>,
-    },
-    Lost {
-        session: u64,
-    },
+    Connected { session: u64, handshake: ControllerHandshake },
+    /// A message from the controller of `session`. It is ignored unless that is the current session.
+    Message { session: u64, message: Box<MessageToDrone> },
+    /// The socket of `session` has closed, or the drone has moved to another controller.
+    Lost { session: u64 },
     /// The result of [`Effect::Create`], which allocates a backend's port and writes its journal.
-    Created {
-        backend: String,
-        result: Result<SocketAddr, CreateFailure>,
-    },
+    Created { backend: String, result: Result<SocketAddr, CreateFailure> },
     /// The result of [`Effect::NoteEnd`], which records a termination request on disk.
     EndNoted {
         backend: String,
@@ -50,24 +41,13 @@ pub enum Input {
         told: Update,
     },
     /// The guard of a backend from an earlier drone process exited before it greeted this one.
-    GuardEnded {
-        backend: String,
-    },
+    GuardEnded { backend: String },
     /// The result of [`Effect::EndLeft`], which kills a backend's guard and remaining processes.
-    LeftEnded {
-        backend: String,
-        left: Left,
-    },
+    LeftEnded { backend: String, left: Left },
     /// An observation from a backend's runtime or probes.
-    Observed {
-        backend: String,
-        observation: Observation,
-    },
+    Observed { backend: String, observation: Observation },
     /// A backend has failed its liveness check.
-    NotLive {
-        backend: String,
-        problem: String,
-    },
+    NotLive { backend: String, problem: String },
     /// The result of a connection poll: each backend, its token, and its connections (`None` on failure).
     Connections(Vec<(String, u64, Option<PortActivity>)>),
     /// The result of [`Effect::PollDraining`], which polls the connections of draining backends.
@@ -76,9 +56,7 @@ pub enum Input {
         quiet: BTreeSet<String>,
     },
     /// The result of [`Effect::KeepClusterId`], which stores the cluster id on disk.
-    ClusterIdKept {
-        durable: bool,
-    },
+    ClusterIdKept { durable: bool },
     /// Shut down gracefully. A second `Stop` shuts down immediately.
     Stop,
     /// Exit for a reload, once the starts in progress have finished. The backends keep running, and their

@@ -29,17 +29,13 @@ const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 /// An IO action of a saver. Each yields [`FilesEvent::Done`] unless its comment names another event.
 #[derive(Debug)]
 pub enum SaverEffect {
+    /// An effect that starts and final saves use too. Yields that effect's event.
     Common(FilesEffect),
     /// Waits until `not_before`, and then for a save request or until `due`. The requests that have arrived
     /// join this save pass. Yields an `Answer`: whether there are any.
-    AwaitJobs {
-        not_before: Instant,
-        due: Instant,
-    },
+    AwaitJobs { not_before: Instant, due: Instant },
     /// Yields an `Answer`: whether the working copy may have changed since it was last captured for a save.
-    Scan {
-        is_exact: bool,
-    },
+    Scan { is_exact: bool },
     /// Schedules a file system sync instead of waiting for the kernel's writeback. An idle backend's working
     /// copy then still equals its last save after a power loss. The copy is not marked as synced.
     Flush,
