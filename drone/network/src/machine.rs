@@ -93,11 +93,8 @@ impl Machine {
         let mut state = self.state.lock();
         state.ports.insert(port, inner);
         let map = rules::port_map(inner.ip());
-        state.record_port_change(self.table.insert(
-            &map,
-            Datum::Port(port),
-            Some(Datum::AddressAndPort(inner)),
-        ));
+        let inserted = self.table.insert(&map, Datum::Port(port), Some(Datum::AddressAndPort(inner)));
+        state.record_port_change(inserted);
         if state.loaded.is_none() { self.load(&mut state) } else { Ok(()) }
     }
 

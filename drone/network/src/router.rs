@@ -187,12 +187,8 @@ impl Router {
             let links = Links::open()?;
             links.set_up("lo")?;
             let inner = VethEnd { name: BACKEND_LINK, mac: mac_of(ip) };
-            links.add_veth(
-                inner,
-                VethEnd { name: &name, mac: mac_of(gateway) },
-                &self.namespace,
-                self.layout.mtu,
-            )?;
+            let outer = VethEnd { name: &name, mac: mac_of(gateway) };
+            links.add_veth(inner, outer, &self.namespace, self.layout.mtu)?;
             self.links.set_up(&name)?;
             self.configure(&links, BACKEND_LINK, Some(ip), gateway, Routed::Everything)?;
             Ok((self.configure(&self.links, &name, None, ip, Routed::Nothing)?, namespace::current()?))

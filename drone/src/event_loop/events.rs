@@ -150,11 +150,8 @@ impl EventLoop {
             Some(TextSource::LastProbe(backend)) => {
                 let prober = self.probers.get(&backend).cloned();
                 read_whole(move || {
-                    Ok(prober
-                        .as_deref()
-                        .and_then(readiness::describe_last_probe)
-                        .unwrap_or_default()
-                        .into_bytes())
+                    let line = prober.as_deref().and_then(readiness::describe_last_probe);
+                    Ok(line.unwrap_or_default().into_bytes())
                 })
             }
         };

@@ -126,11 +126,8 @@ async fn do_job(keeper: &Arc<FilesKeeper>, job: FilesJob) -> Result<Vec<Save>> {
         }
         FilesJob::TakeOver {} => {
             let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
-            return keeper
-                .health
-                .acquire(&keeper.link, &log, StoreClaim::TakeOver)
-                .await
-                .map(|()| Vec::new());
+            keeper.health.acquire(&keeper.link, &log, StoreClaim::TakeOver).await?;
+            return Ok(Vec::new());
         }
         FilesJob::Rescue {} => return rescue(keeper).await.map(|()| Vec::new()),
         FilesJob::Fork { key, token, from, save } => return fork(keeper, &key, token, &from, save).await,

@@ -127,15 +127,10 @@ fn store(archive: &OutputArchive, dirs: &BackendsDir, backend: String, output: &
         // Take the backend's end time from its files, not from the clock. With a later time, the archived
         // output could be kept for longer than the record that its key was deleted.
         let written = [dir.join(UNARCHIVED), dir.join(OUTCOME), dirs.output_log(&backend)];
-        let ended_at = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok()).max();
+        let times = written.iter().filter_map(|path| path.metadata().ok()?.modified().ok());
+        let ended_at = times.max().unwrap_or(SystemTime::UNIX_EPOCH);
         let header = ArchiveHeader { backend, provenance: *provenance };
-        archive.add(
-            &record.key,
-            record.token,
-            &header,
-            output,
-            ended_at.unwrap_or(SystemTime::UNIX_EPOCH),
-        )?;
+        archive.add(&record.key, record.token, &header, output, ended_at)?;
     }
     fs::remove_file(dir.join(UNARCHIVED))
 }

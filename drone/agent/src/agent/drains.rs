@@ -75,12 +75,8 @@ impl Agent {
     pub(super) fn finish_drain(&mut self, id: &str, now: i64) {
         if self.drains.remove(id) {
             let kill_at = self.grace_until(id, now).min(self.stopping.map_or(i64::MAX, |stop| stop.kill_at));
-            self.carry_out(
-                id,
-                Changes { states: Vec::new(), end: Some(TerminationKind::Soft) },
-                kill_at,
-                now,
-            );
+            let changes = Changes { states: Vec::new(), end: Some(TerminationKind::Soft) };
+            self.carry_out(id, changes, kill_at, now);
         }
     }
 

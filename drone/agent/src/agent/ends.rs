@@ -161,12 +161,8 @@ impl Agent {
         for id in ids {
             self.begin_drain(&id, i64::MAX, now);
             if self.drains.until(&id).is_some() {
-                self.note_end(
-                    &id,
-                    TerminationKind::Soft,
-                    TerminationReason::Swept,
-                    self.grace_until(&id, now),
-                );
+                let kill_at = self.grace_until(&id, now);
+                self.note_end(&id, TerminationKind::Soft, TerminationReason::Swept, kill_at);
             }
         }
     }

@@ -121,12 +121,8 @@ impl NftTable {
     }
 
     pub fn remove(&self, set: &str, key: Datum) -> io::Result<()> {
-        self.commit(
-            libc::NFT_MSG_DELSETELEM,
-            ACK,
-            set,
-            Body::default().nested(NFTA_SET_ELEM_KEY, key.encode()),
-        )
+        let element = Body::default().nested(NFTA_SET_ELEM_KEY, key.encode());
+        self.commit(libc::NFT_MSG_DELSETELEM, ACK, set, element)
     }
 
     fn commit(&self, message: i32, flags: i32, set: &str, element: Body) -> io::Result<()> {

@@ -221,7 +221,7 @@ impl DockerRuntime {
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {
-            made = self.make(&spec, docker, &dir, agent) => made,
+            made = self.make(&spec, docker, &dir, agent) => made.map(Some),
             // Cancelling is safe: the container cannot start once its permit file is removed.
             () = agent.end_requested() => Ok(None),
             () = renew_while_creating(agent) => Ok(None),
@@ -331,7 +331,7 @@ impl DockerRuntime {
         executable: &DockerExecutable,
         dir: &Path,
         agent: &AgentLink,
-    ) -> Result<Option<MadeContainer>, CreateError> {
+    ) -> Result<MadeContainer, CreateError> {
         let mut fields = ContainerFields::check(executable)?;
         if self.config.isolation.is_some() {
             fields.check_stays_isolated()?;
@@ -385,7 +385,7 @@ impl DockerRuntime {
                 files.hand_over(&user).await?;
             }
         }
-        Ok(Some(MadeContainer { id: container, attached }))
+        Ok(MadeContainer { id: container, attached })
     }
 
     /// With `--isolate-backends`, prepares the engine and the router for a backend's container.
@@ -405,10 +405,8 @@ impl DockerRuntime {
     ) -> io::Result<()> {
         let user = tokio::time::timeout(ENGINE_MAX, image_user::numbers(docker, container)).await??;
         let base = self.config.mount_base.as_deref();
-        mount::directory(base, &fields.mount, &spec.key, user.as_deref())
-            .await
-            .map(drop)
-            .map_err(io::Error::other)
+        mount::directory(base, &fields.mount, &spec.key, user.as_deref()).await.map_err(io::Error::other)?;
+        Ok(())
     }
 
     async fn start_guard(
@@ -474,13 +472,7 @@ impl Runtime for DockerRuntime {
         streams: CommandStreams,
     ) -> BoxFuture<'static, io::Result<RunningCommand>> {
         let container = self.owner.container_name(backend);
-        Box::pin(exec::start(
-            self.engine.clone(),
-            self.dirs.clone(),
-            backend.to_owned(),
-            container,
-            request,
-            streams,
-        ))
+        let engine = self.engine.clone();
+        Box::pin(exec::start(engine, self.dirs.clone(), backend.to_owned(), container, request, streams))
     }
 }

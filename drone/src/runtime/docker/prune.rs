@@ -84,14 +84,11 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     }
     // Skip backends that a task supervised before or after the listing. The next sweep covers them.
     let watched_after = runtime.watched();
-    let seen: Vec<OwnContainer> = describe_all(runtime, list)
-        .await?
-        .into_iter()
-        .map(|seen| OwnContainer {
-            watched: watched_before.contains(&seen.backend) || watched_after.contains(&seen.backend),
-            ..seen
-        })
-        .collect();
+    let mut seen = describe_all(runtime, list).await?;
+    for container in &mut seen {
+        let backend = &container.backend;
+        container.watched = watched_before.contains(backend) || watched_after.contains(backend);
+    }
     if !runtime.engine.is_docker().await {
         let dirs: Vec<PathBuf> = seen.iter().filter_map(|container| container.dir.clone()).collect();
         spawn_blocking(move || {
@@ -103,8 +100,8 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         })
         .await?;
     }
-    // Collect the futures before streaming them, or the compiler cannot prove that they are `Send`.
     let ended_since = runtime.config.prune_after.and_then(|age| SystemTime::now().checked_sub(age));
+    // Collect the futures before streaming them, or the compiler cannot prove that they are `Send`.
     let ends: Vec<_> = plan(&seen, ENDED_MAX, ended_since)
         .into_iter()
         .map(|(container, action)| carry_out(runtime, container, action))
