@@ -68,8 +68,8 @@ pub struct Config {
     /// Address at which backends listen and can be reached
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = backend_ip)]
     pub ip: IpAddr,
-    /// Report a problem while --ip is not an address of this machine, instead of assuming NAT if it is
-    /// missing at startup
+    /// Never assume NAT: report a problem whenever this machine lacks the address of --ip. By default the
+    /// drone assumes NAT if that address is missing at startup
     #[arg(long)]
     pub ip_is_local: bool,
     /// Whether backends run as processes or as containers
@@ -92,7 +92,7 @@ pub struct Config {
     /// default this drone gets no keys with files
     #[arg(long, value_name = "URL")]
     pub files_store: Option<String>,
-    /// With --files-store: keep one save a day of each key for this time; the last save is always kept
+    /// With --files-store: how long to keep one save per day of each key; the last save is always kept
     #[arg(
         long = "files-keep",
         value_name = "DURATION",
@@ -100,8 +100,8 @@ pub struct Config {
         value_parser = duration_ms("files-keep", FILES_KEEP_MS)
     )]
     pub files_keep_ms: u64,
-    /// With --files-store: report a save as overdue once it takes longer than this and than its key's
-    /// interval
+    /// With --files-store: report a save as overdue once it has taken longer than both this time and its
+    /// key's save interval
     #[arg(
         long = "files-overdue-after",
         value_name = "DURATION",
@@ -109,23 +109,25 @@ pub struct Config {
         value_parser = duration_ms("files-overdue-after", FILES_OVERDUE_MS)
     )]
     pub files_overdue_after_ms: u64,
-    /// Run every backend as this user of this machine, by name or number; a request cannot choose another. A
-    /// root drone's default is holdfast-backend, or else nobody. With root, backends run as the drone's user,
-    /// unless their request or image names another
+    /// Run every backend as this local user, by name or number; a request cannot choose another. The default
+    /// of a drone that runs as root is holdfast-backend if that user exists, and otherwise nobody. The value
+    /// root forces no user: a process then runs as the drone's user or the one that its request names, and a
+    /// container as its image's user
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
-    /// Give each backend its own network, /tmp, terminals and IPC. It then reaches only DNS, the internet and
-    /// the proxies, and only proxies reach it. On unless set to false
+    /// Give each backend its own network, /tmp, terminals and IPC. An isolated backend can connect only to
+    /// DNS, the internet, the proxies and the addresses in its `egress`. Its port accepts connections only
+    /// from the proxies, its drone and --allow-inbound. Enabled unless set to false
     #[arg(long, value_name = "BOOL")]
     pub isolate_backends: Option<bool>,
-    /// With --isolate-backends: addresses or networks that reach backends' ports without a proxy
+    /// With --isolate-backends: addresses or networks that may connect to backends' ports without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = inbound_network)]
     pub allow_inbound: Vec<IpNet>,
     /// With --isolate-backends: IPv4 subnet for backends' own addresses, /16 to /24. By default a free one is
     /// chosen
     #[arg(long, value_name = "CIDR", value_parser = backend_subnet)]
     pub backend_subnet: Option<Ipv4Net>,
-    /// With --runtime docker: keep containers from reaching each other
+    /// With --runtime docker and --isolate-backends=false: keep containers from reaching each other
     #[arg(long, value_name = "BOOL")]
     pub isolate_containers: bool,
     /// With --runtime docker: OCI runtime for containers, such as runsc; if omitted, the engine's default
@@ -147,15 +149,16 @@ pub struct Config {
     /// Refuse to run commands in backends for `holdfast keys exec`
     #[arg(long, value_name = "BOOL")]
     pub no_exec: bool,
-    /// Allow resource_limits for processes with cgroup v2; such backends leave the drone's cgroup, and with it the restrictions
-    /// of its systemd unit. --isolate-backends implies it
+    /// With cgroup v2: allow resource_limits for process backends. A backend with limits gets a cgroup beside
+    /// the drone's, so the restrictions of the drone's systemd unit do not apply to it. Implied by
+    /// --isolate-backends
     #[arg(long, value_name = "BOOL")]
     pub sibling_cgroups: bool,
     /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
     #[arg(long, value_name = "BOOL")]
     pub engine_kills: bool,
-    /// Total backend output to keep, in bytes or as in 500MB or 2GiB; the archive of the last week takes up
-    /// to a quarter as much again
+    /// Maximum total size of the backends' output on disk, in bytes or as in 500MB or 2GiB; the archive of
+    /// the last week's output may use an additional quarter of this size
     #[arg(
         long,
         value_name = "SIZE",
