@@ -24,7 +24,7 @@ impl Supervised {
         Self { inner }
     }
 
-    /// Runs a backend's task. If it panics, kills the backend with [`Runner::kill_leftovers`] and reports that.
+    /// Runs a backend's task. If it panics, kills the backend's processes and reports its end.
     fn supervise(
         &self,
         id: String,

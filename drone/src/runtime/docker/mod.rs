@@ -239,8 +239,8 @@ impl DockerRuntime {
             id: container.clone(),
             permit: permit.clone(),
         };
-        let guard = match self.start_guard(&spec, target, attached.as_ref(), first.update(agent.clock)).await
-        {
+        let update = first.update(agent.clock);
+        let guard = match self.start_guard(&spec, target, attached.as_ref(), update).await {
             Ok(started) => started,
             Err(e) => {
                 end::end(&self.engine, &container, &permit, false).await;

@@ -286,9 +286,9 @@ impl ProcessRuntime {
             () = agent.end_requested() => return agent.tell(Observation::Gone).await,
         };
         let first = *agent.desired.borrow();
+        let update = first.update(agent.clock);
         let start = |(attached, prepared): (Option<Attached>, Prepared)| {
-            let guard =
-                self.start_guard(&spec, &process, prepared, attached.as_ref(), first.update(agent.clock));
+            let guard = self.start_guard(&spec, &process, prepared, attached.as_ref(), update);
             guard.map(|guard| (guard, attached)).map_err(no_guard)
         };
         let left = match prepared.and_then(start) {
