@@ -31,6 +31,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The state of one request that its handlers share, whichever kind of URL it has.
+pub(crate) struct RequestContext<'a> {
+    proxy: &'a Arc<Proxy>,
+    from: Origin,
+    /// How long the request may wait for its route.
+    hold: Duration,
+    record: &'a mut Record,
+}
+
+type Answered = Result<Response<Content>, ProxyError>;
+
 impl Proxy {
     /// Answers one request of a client. The guard `counted` is dropped at the end of the response.
     pub(crate) async fn answer<C>(
@@ -61,21 +72,20 @@ impl Proxy {
         let for_key = !matches!(named, Ok(NamedHost::Unknown));
         let is_displayed = for_key && key_url::navigates(&parts);
         record.for_key = named.is_ok() && for_key;
+        let context = RequestContext { proxy: &self, from, hold, record: &mut record };
         let answered = match named {
             Ok(NamedHost::Unknown) => {
                 let is_foreign = request::named_host(&parts).is_some_and(|host| self.is_foreign(host));
                 // Try the path's token before rejecting a foreign host, since it may be valid there.
-                self.try_answer(parts, body, from, hold, &mut record).await.map_err(|own| match own {
+                answer_by_token(context, parts, body).await.map_err(|own| match own {
                     ProxyError::BadRequest(Refusal::NoToken) | ProxyError::Unknown if is_foreign => {
                         ProxyError::UnknownHost
                     }
                     own => own,
                 })
             }
-            Ok(NamedHost::Private) => key_url::answer(&self, parts, body, from, hold, &mut record).await,
-            Ok(NamedHost::Public(route)) => {
-                named_host::answer_public(&self, parts, body, from, route, &mut record).await
-            }
+            Ok(NamedHost::Private) => key_url::answer(context, parts, body).await,
+            Ok(NamedHost::Public(route)) => named_host::answer_public(context, parts, body, route).await,
             Err(own) => Err(own),
         };
         if let Some(backend) = &record.backend {
@@ -111,52 +121,6 @@ impl Proxy {
         !is_address && !belongs_to_cluster(&name, &host_name(&self.cluster)) && !self.is_alias(host)
     }
 
-    async fn try_answer(
-        self: &Arc<Self>,
-        mut parts: Parts,
-        body: RequestBody,
-        from: Origin,
-        hold: Duration,
-        record: &mut Record,
-    ) -> Result<Response<Content>, ProxyError> {
-        if let Some(to) = prefix::redirect_under_token(&parts) {
-            // Redirect with 307, which preserves the method and the body.
-            return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
-        }
-        if parts.uri.path() == "/ready" {
-            return Err(if self.is_ready() { ProxyError::Ready } else { ProxyError::NotReady });
-        }
-        if parts.uri.path() == "/"
-            && let Some(to) = &self.root_redirect
-        {
-            return Ok(response::redirect(StatusCode::MOVED_PERMANENTLY, to.clone()).map(Content::own));
-        }
-        let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
-        let uri = parts.uri.clone();
-        let (token, target) = request::split_target(&uri).map_err(ProxyError::BadRequest)?;
-        request::check_service_worker(&parts).map_err(ProxyError::BadRequest)?;
-        let until = Instant::now() + hold;
-        let route = self.route(token, hold).await?;
-        if !route.allows_host(&host)
-            && !self.aliases.read().iter().any(|alias| route.allows_host_of(alias, &host))
-        {
-            return Err(ProxyError::WrongHost);
-        }
-        record.set_route(&route);
-
-        let cookies = KeyCookies::filter(&mut parts.headers, &route.key_id, token, uri.path());
-        let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
-            prefix::hide_other_tokens(&mut parts.headers, token);
-            request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
-        });
-        let in_use = InUse::new(&route, &self.slots).ok_or(ProxyError::Busy)?;
-        let responded = self.forward(token, &route, until, request).await?;
-        let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
-        Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
-        cookies.confine(response.headers_mut());
-        Ok(response)
-    }
-
     /// Forwards a request. If the connect fails, looks the route up again, since the backend may have ended.
     async fn forward(
         &self,
@@ -178,4 +142,45 @@ impl Proxy {
         }
         sent.map_err(|error| error.report(&route.backend, Delivery::Repeatable))
     }
+}
+
+/// Answers a request whose host belongs to no key: `/ready`, a redirect, or a `/TOKEN/` URL.
+async fn answer_by_token(context: RequestContext<'_>, mut parts: Parts, body: RequestBody) -> Answered {
+    let RequestContext { proxy, from, hold, record } = context;
+    if let Some(to) = prefix::redirect_under_token(&parts) {
+        // Redirect with 307, which preserves the method and the body.
+        return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
+    }
+    if parts.uri.path() == "/ready" {
+        return Err(if proxy.is_ready() { ProxyError::Ready } else { ProxyError::NotReady });
+    }
+    if parts.uri.path() == "/"
+        && let Some(to) = &proxy.root_redirect
+    {
+        return Ok(response::redirect(StatusCode::MOVED_PERMANENTLY, to.clone()).map(Content::own));
+    }
+    let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
+    let uri = parts.uri.clone();
+    let (token, target) = request::split_target(&uri).map_err(ProxyError::BadRequest)?;
+    request::check_service_worker(&parts).map_err(ProxyError::BadRequest)?;
+    let until = Instant::now() + hold;
+    let route = proxy.route(token, hold).await?;
+    if !route.allows_host(&host)
+        && !proxy.aliases.read().iter().any(|alias| route.allows_host_of(alias, &host))
+    {
+        return Err(ProxyError::WrongHost);
+    }
+    record.set_route(&route);
+
+    let cookies = KeyCookies::filter(&mut parts.headers, &route.key_id, token, uri.path());
+    let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
+        prefix::hide_other_tokens(&mut parts.headers, token);
+        request::prepare(parts, body, Some(token), &route.headers, host.clone(), record.id.clone(), from);
+    });
+    let in_use = InUse::new(&route, &proxy.slots).ok_or(ProxyError::Busy)?;
+    let responded = proxy.forward(token, &route, until, request).await?;
+    let mut response = relay.finish(proxy, &route, responded, Some(token), in_use, record).await?;
+    Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
+    cookies.confine(response.headers_mut());
+    Ok(response)
 }

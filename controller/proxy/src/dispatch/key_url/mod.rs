@@ -18,13 +18,13 @@ pub(crate) use access::Access;
 pub(crate) use sender::navigates;
 
 use crate::backend::forward::{Delivery, ForwardError, forward};
-use crate::dispatch::access_log::Record;
 use crate::dispatch::relay::Relay;
 use crate::dispatch::response_body::Content;
+use crate::dispatch::{Answered, RequestContext};
 use crate::http::cookie;
 use crate::http::location::keep_on_proxy;
 use crate::http::prefix::hide_other_tokens;
-use crate::http::request::{self, Origin};
+use crate::http::request;
 use crate::http::request_body::RequestBody;
 use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
@@ -39,7 +39,6 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Backoff between attempts to connect to a backend that the controllers still consider ready.
@@ -47,18 +46,12 @@ const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
 /// Maximum number of backends that one request tries to connect to.
 const BACKENDS_MAX: usize = 4;
 
-pub(crate) async fn answer(
-    proxy: &Arc<Proxy>,
-    mut parts: Parts,
-    body: RequestBody,
-    from: Origin,
-    hold: Duration,
-    record: &mut Record,
-) -> Result<Response<Content>, ProxyError> {
+pub(crate) async fn answer(context: RequestContext<'_>, mut parts: Parts, body: RequestBody) -> Answered {
+    let RequestContext { proxy, from, hold, .. } = context;
     let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
     let access = match Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls) {
         Err(ProxyError::NoToken) => {
-            return Box::pin(named_host::answer_without_token(proxy, parts, body, from, hold, record)).await;
+            return Box::pin(named_host::answer_without_token(context, parts, body)).await;
         }
         access => access?,
     };
@@ -70,37 +63,40 @@ pub(crate) async fn answer(
     {
         return Ok(response.map(Content::own));
     }
-    let question = access.question(&access.token, access.verb);
-    let mut tried = 0;
-    let route = next_route(proxy, &question, until, None, &mut tried).await?;
-    if !route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
+    let found = KeyRoute::find(proxy, access.question(&access.token, access.verb), until).await?;
+    if !found.route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
         responses::make_unconditional(&mut parts.headers);
     }
-    let delivering =
-        DeliveryState { question: &question, route, tried, until, host, target: access.target.clone() };
-    let (mut response, route) = deliver(proxy, parts, body, from, delivering, record).await?;
+    let (mut response, route) = deliver(context, parts, body, found, host, access.target.clone()).await?;
     responses::isolate(&mut response, &access, &route.allowed_origins);
     Ok(response)
 }
 
-/// The state of a request that is tried on one backend of its key after another.
-struct DeliveryState<'a> {
-    question: &'a str,
+/// The route to a key's backend, and the state that a request needs to go on to the key's next backend.
+pub(crate) struct KeyRoute {
+    question: String,
     route: Arc<Route>,
+    /// The number of backends tried so far.
     tried: usize,
     until: Instant,
-    host: HeaderValue,
-    target: PathAndQuery,
+}
+
+impl KeyRoute {
+    async fn find(proxy: &Proxy, question: String, until: Instant) -> Result<Self, ProxyError> {
+        let mut tried = 0;
+        let route = next_route(proxy, &question, until, None, &mut tried).await?;
+        Ok(Self { question, route, tried, until })
+    }
 }
 
 /// Forwards the request to the first backend that accepts it. Returns the response and that backend's route.
 async fn deliver(
-    proxy: &Arc<Proxy>,
+    RequestContext { proxy, from, record, .. }: RequestContext<'_>,
     mut parts: Parts,
     body: RequestBody,
-    from: Origin,
-    DeliveryState { question, mut route, mut tried, until, host, target }: DeliveryState<'_>,
-    record: &mut Record,
+    KeyRoute { question, mut route, mut tried, until }: KeyRoute,
+    host: HeaderValue,
+    target: PathAndQuery,
 ) -> Result<(Response<Content>, Arc<Route>), ProxyError> {
     let left = || until.saturating_duration_since(Instant::now());
     cookie::hide(&mut parts.headers);
@@ -133,7 +129,7 @@ async fn deliver(
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(ProxyError::Exited);
         }
-        route = next_route(proxy, question, until, Some(backend.id.as_str()), &mut tried).await?;
+        route = next_route(proxy, &question, until, Some(backend.id.as_str()), &mut tried).await?;
         // Overwrite the previous route's headers. The token is the same, so the header names are too.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());

@@ -1,19 +1,15 @@
 //! Requests to a key's host name. A public host name needs no token; a private one works like a key URL.
 
-use super::{DeliveryState, deliver, next_route, responses};
-use crate::dispatch::access_log::Record;
-use crate::dispatch::response_body::Content;
-use crate::http::request::{self, Origin, Refusal};
+use super::{KeyRoute, deliver, responses};
+use crate::dispatch::{Answered, RequestContext};
+use crate::http::request::{self, Refusal};
 use crate::http::request_body::RequestBody;
 use crate::http::response::ProxyError;
 use crate::proxy::Proxy;
-use crate::routing::route::Route;
 use crate::routing::route_table::Found;
 use holdfast_api::key_settings::{belongs_to_cluster, is_host_name};
 use holdfast_api::key_url::{Question, Verb, host_name, is_key_host};
-use hyper::Response;
 use hyper::http::request::Parts;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -24,14 +20,7 @@ const READY_WAIT: Duration = Duration::from_millis(500);
 pub(crate) enum NamedHost {
     Unknown,
     Private,
-    Public(PublicRoute),
-}
-
-pub(crate) struct PublicRoute {
-    question: String,
-    route: Arc<Route>,
-    tried: usize,
-    until: Instant,
+    Public(KeyRoute),
 }
 
 /// Returns the request's host, if it could be a key's host name.
@@ -62,11 +51,8 @@ pub(crate) async fn find(
             return Ok(NamedHost::Unknown);
         }
     }
-    let question = question(Verb::Start);
-    let until = Instant::now() + hold;
-    let mut tried = 0;
-    let found = match next_route(proxy, &question, until, None, &mut tried).await {
-        Ok(route) => NamedHost::Public(PublicRoute { question, route, tried, until }),
+    let found = match KeyRoute::find(proxy, question(Verb::Start), Instant::now() + hold).await {
+        Ok(route) => NamedHost::Public(route),
         Err(ProxyError::NoToken) => NamedHost::Private,
         Err(ProxyError::Unknown) => NamedHost::Unknown,
         Err(own) => return Err(own),
@@ -77,36 +63,31 @@ pub(crate) async fn find(
 
 /// Refuses a tokenless request to a `LABEL.KEY_DOMAIN` host, unless that is also a key's public host name.
 pub(super) async fn answer_without_token(
-    proxy: &Arc<Proxy>,
+    context: RequestContext<'_>,
     parts: Parts,
     body: RequestBody,
-    from: Origin,
-    hold: Duration,
-    record: &mut Record,
-) -> Result<Response<Content>, ProxyError> {
+) -> Answered {
+    let RequestContext { proxy, hold, .. } = context;
     let host = candidate(&parts, &proxy.cluster).filter(|host| is_key_host(host, &proxy.cluster));
     let host = host.ok_or(ProxyError::NoToken)?;
     let found = find(proxy, &parts, &host, hold).await?;
     let NamedHost::Public(route) = found else { return Err(ProxyError::NoToken) };
-    answer_public(proxy, parts, body, from, route, record).await
+    answer_public(context, parts, body, route).await
 }
 
 /// Forwards a request to a public host. The application has its own login, so only the proxy's own headers
 /// and cookies are protected.
 pub(crate) async fn answer_public(
-    proxy: &Arc<Proxy>,
+    context: RequestContext<'_>,
     parts: Parts,
     body: RequestBody,
-    from: Origin,
-    PublicRoute { question, route, tried, until }: PublicRoute,
-    record: &mut Record,
-) -> Result<Response<Content>, ProxyError> {
+    route: KeyRoute,
+) -> Answered {
     let host = request::host(&parts).map_err(ProxyError::BadRequest)?;
     let target = parts.uri.path_and_query().cloned();
     let target = target.filter(|it| it.path().starts_with('/') && !request::leads_above_root(it.path()));
     let target = target.ok_or(ProxyError::BadRequest(Refusal::AboveRoot))?;
-    let delivering = DeliveryState { question: &question, route, tried, until, host, target };
-    let (mut response, _) = deliver(proxy, parts, body, from, delivering, record).await?;
+    let (mut response, _) = deliver(context, parts, body, route, host, target).await?;
     responses::protect_cookies(response.headers_mut());
     Ok(response)
 }
