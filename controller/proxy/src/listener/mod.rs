@@ -93,14 +93,20 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
             }
         };
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: proxy.certificates.is_some() };
-        let shared = proxy.clone();
-        let opening = proxy.wind_down.track_connection();
+        let accepted = Accepted { proxy: proxy.clone(), origin, opening: proxy.wind_down.track_connection() };
         proxy.connections.spawn(closable(async move {
-            if let Err(error) = serve_connection(shared, stream, origin, opening).await {
+            if let Err(error) = serve_connection(accepted, stream).await {
                 tracing::debug!(peer = %origin.peer, %error, "a client connection failed");
             }
         }));
     }
+}
+
+/// The state of a client's connection, apart from its socket.
+struct Accepted {
+    proxy: Arc<Proxy>,
+    origin: Origin,
+    opening: Opening,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -141,18 +147,14 @@ async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
     }
 }
 
-async fn serve_connection(
-    proxy: Arc<Proxy>,
-    socket: Socket,
-    origin: Origin,
-    opening: Opening,
-) -> Result<(), ConnectionError> {
+async fn serve_connection(accepted: Accepted, socket: Socket) -> Result<(), ConnectionError> {
+    let proxy = &accepted.proxy;
     let (is_http2, stream) = if let Some(certificates) = &proxy.certificates {
         let hold = proxy.limits.hold.min(HANDSHAKE_HOLD_MAX);
         // Box the handshake, or it would enlarge the connection's future for its whole life.
         let handshake = Box::pin(certificates.accept(socket, hold));
         let stream = tokio::select! {
-            accepted = timeout(proxy.limits.head, handshake) => accepted??,
+            stream = timeout(proxy.limits.head, handshake) => stream??,
             () = proxy.wind_down.after(LAST_HANDSHAKE_TIMEOUT) => return Ok(()),
         };
         (stream.is_http2(), stream)
@@ -164,19 +166,11 @@ async fn serve_connection(
         };
         (peeked == begun.len() && begun == HTTP2_PREFACE, Stream::Plain(socket))
     };
-    if is_http2 {
-        serve_http2(proxy, stream, origin, opening).await
-    } else {
-        serve_http1(proxy, stream, origin, opening).await
-    }
+    if is_http2 { serve_http2(accepted, stream).await } else { serve_http1(accepted, stream).await }
 }
 
-async fn serve_http1(
-    proxy: Arc<Proxy>,
-    stream: Stream<Socket>,
-    origin: Origin,
-    opening: Opening,
-) -> Result<(), ConnectionError> {
+async fn serve_http1(accepted: Accepted, stream: Stream<Socket>) -> Result<(), ConnectionError> {
+    let Accepted { proxy, origin, opening } = accepted;
     let (stream, requests) = HalfClose::new(stream);
     let service = service_fn(|request: Request<Incoming>| {
         let proxy = proxy.clone();
@@ -240,14 +234,9 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
 
 /// Serves HTTP/2, reading a bounded amount per poll so that a flood of stream resets cannot exhaust memory.
 /// h2 decodes all readable input before it yields a request, and buffers cancelled requests until then.
-async fn serve_http2(
-    proxy: Arc<Proxy>,
-    stream: Stream<Socket>,
-    origin: Origin,
-    opening: Opening,
-) -> Result<(), ConnectionError> {
+async fn serve_http2(accepted: Accepted, stream: Stream<Socket>) -> Result<(), ConnectionError> {
     let turn_bytes = stream.socket().read_in_turns();
-    let mut serving = Box::pin(serve_streams(proxy, stream, origin, opening));
+    let mut serving = Box::pin(serve_streams(accepted, stream));
     poll_fn(|cx| {
         turn_bytes.store(0, Ordering::Relaxed);
         serving.as_mut().poll(cx)
@@ -255,12 +244,8 @@ async fn serve_http2(
     .await
 }
 
-async fn serve_streams(
-    proxy: Arc<Proxy>,
-    stream: Stream<Socket>,
-    origin: Origin,
-    opening: Opening,
-) -> Result<(), ConnectionError> {
+async fn serve_streams(accepted: Accepted, stream: Stream<Socket>) -> Result<(), ConnectionError> {
+    let Accepted { proxy, origin, opening } = accepted;
     let requests = Arc::new(watch::Sender::new(0));
     let must_close = Arc::new(Notify::new());
     let service = service_fn(|request: Request<Incoming>| {
