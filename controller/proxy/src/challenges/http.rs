@@ -18,7 +18,7 @@ pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) ->
     let text = |status, text: String| response::own(status, text, response::TEXT);
     match (parts.uri.path().strip_prefix(CHALLENGE_PATH), thumbprint) {
         (Some(PROBE_TOKEN), _) => text(StatusCode::OK, cluster.to_owned()),
-        (Some(token), Some(thumbprint)) if is_token(token) => {
+        (Some(token), Some(thumbprint)) if request::is_base64url(token.as_bytes(), TOKEN_BYTES_MAX) => {
             text(StatusCode::OK, format!("{token}.{thumbprint}"))
         }
         // Never redirect a challenge: the CA would follow it to a backend, which could obtain a certificate.
@@ -28,11 +28,6 @@ pub(super) fn respond(parts: &Parts, cluster: &str, thumbprint: Option<&str>) ->
             None => text(StatusCode::BAD_REQUEST, "the request needs one host and a path\n".to_owned()),
         },
     }
-}
-
-fn is_token(text: &str) -> bool {
-    (1..=TOKEN_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// Returns the request's `https` URL. It uses the port in `cluster`, since the listener's may be remapped.

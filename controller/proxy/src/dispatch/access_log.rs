@@ -3,6 +3,7 @@
 //! Tokens are secrets, so the log omits the query, and the first path segment if it can be a token.
 
 use crate::http::prefix::STATIC_TOKEN_BYTES_MIN;
+use crate::http::request::is_base64url;
 use crate::metrics::Metrics;
 use crate::routing::route::Route;
 use holdfast_api::key_url::PARAMETER;
@@ -25,11 +26,7 @@ const CLIENT_GONE: u16 = 499;
 /// Returns the id for a request's log line and headers: `given` if it is valid, or else a new one.
 pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    let is_sound = |id: &&HeaderValue| {
-        (1..=ID_BYTES_MAX).contains(&id.len())
-            && id.as_bytes().iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-    };
-    if let Some(id) = given.filter(is_sound) {
+    if let Some(id) = given.filter(|id| is_base64url(id.as_bytes(), ID_BYTES_MAX)) {
         return id.clone();
     }
     // Seed the counter randomly at the first request, so that the ids of two proxies differ.

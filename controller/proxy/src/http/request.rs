@@ -67,6 +67,12 @@ pub(crate) fn split_target(uri: &Uri) -> Result<(&str, PathAndQuery), Refusal> {
 /// Maximum length of a token, the same as in the controllers.
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
 
+/// Returns whether `text` has 1 to `bytes_max` characters of the base64url alphabet, as tokens and ids do.
+pub(crate) fn is_base64url(text: &[u8], bytes_max: usize) -> bool {
+    (1..=bytes_max).contains(&text.len())
+        && text.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+}
+
 /// Refuses a service worker script at `/TOKEN`. Its scope would be `/`, so a backend could read all other
 /// tokens that this browser uses.
 pub(crate) fn check_service_worker(parts: &Parts) -> Result<(), Refusal> {

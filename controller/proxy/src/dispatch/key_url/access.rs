@@ -74,6 +74,7 @@ impl Access {
         let origin = origin(host, is_tls);
         let cookie = cookie::read(&parts.headers, cookie::TOKEN);
         let (action, token) = decide(parts, &origin, cookie)?;
+        let is_token = |text: &str| request::is_base64url(text.as_bytes(), TOKEN_BYTES_MAX);
         if token.is_some_and(|token| !is_token(token)) {
             return Err(ProxyError::Unknown);
         }
@@ -167,11 +168,6 @@ fn decide<'a>(
         },
     };
     Ok((action, Some(token)))
-}
-
-fn is_token(text: &str) -> bool {
-    (1..=TOKEN_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 /// Returns the origin as a browser writes it. It is `http` only under `localhost`, since elsewhere TLS may
