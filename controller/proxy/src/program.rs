@@ -13,7 +13,6 @@ use std::path::Path;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-const FAILED: u8 = 1;
 /// The open files limit to assume if it cannot be read.
 const OPEN_FILES_DEFAULT: u64 = 1024;
 
@@ -42,7 +41,7 @@ pub fn run_program() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             holdfast_logging::line(&format!("holdfast-proxy: {error}"));
-            ExitCode::from(FAILED)
+            ExitCode::FAILURE
         }
     }
 }
@@ -62,7 +61,7 @@ async fn run(config: Config, limits: Limits, inherited: Option<TcpListener>) -> 
     let mut terminate = listen(SignalKind::terminate())?;
     let mut interrupt = listen(SignalKind::interrupt())?;
     let restart_signal = config.restart_signal;
-    let server = Server::resume(config, limits, inherited).await.map_err(|error| error.to_string())?;
+    let server = Server::start(config, limits, inherited).await.map_err(|error| error.to_string())?;
     holdfast_logging::notify_started("listening");
     let is_restart = tokio::select! {
         _ = terminate.recv() => restart_signal == Some(StopSignal::Term),

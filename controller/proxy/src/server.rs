@@ -52,12 +52,8 @@ pub struct Server {
 }
 
 impl Server {
-    pub async fn start(config: Config, limits: Limits) -> Result<Self, StartError> {
-        Self::resume(config, limits, None).await
-    }
-
     /// Starts a proxy on the [socket](Self::socket) `inherited` from its predecessor, if there is one.
-    pub async fn resume(
+    pub async fn start(
         config: Config,
         limits: Limits,
         inherited: Option<std::net::TcpListener>,

@@ -71,7 +71,7 @@ impl CertificateSources {
         let args = ["holdfast-proxy", "--cluster", CLUSTER, "--controller", self.controller.url.as_str()];
         let args = args.into_iter().chain(["--listen", listen, "--tls-cert", file, "--tls-key", file]);
         let sessions = self.controller.sessions();
-        let proxy = Server::resume(Config::read(args, |_| None).unwrap(), limits, socket).await.unwrap();
+        let proxy = Server::start(Config::read(args, |_| None).unwrap(), limits, socket).await.unwrap();
         until("a session", async || self.controller.sessions() > sessions).await;
         proxy
     }

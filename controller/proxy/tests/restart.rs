@@ -15,7 +15,7 @@ async fn resume(controller: &Controller, listen: &str, socket: Option<TcpListene
     let args =
         ["holdfast-proxy", "--cluster", CLUSTER, "--listen", listen, "--controller", controller.url.as_str()];
     let limits = Limits { stop: 100 * WAIT_MAX, linger: WAIT_MAX / 3, ..limits() };
-    Server::resume(Config::read(args, |_| None).unwrap(), limits, socket).await.unwrap()
+    Server::start(Config::read(args, |_| None).unwrap(), limits, socket).await.unwrap()
 }
 
 /// Sends a request that leaves the connection open, and returns the head of the response.

@@ -31,7 +31,7 @@ pub async fn start_with(controllers: &[&Controller], limits: Limits, flags: &[&s
     let urls = urls.join(",");
     let args = own.into_iter().chain([urls.as_str()]).chain(flags.iter().copied());
     let config = Config::read(args, |_| None).expect("good flags");
-    Server::start(config, limits).await.expect("a proxy")
+    Server::start(config, limits, None).await.expect("a proxy")
 }
 
 pub async fn start(controller: &Controller) -> Server {
