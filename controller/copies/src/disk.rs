@@ -6,7 +6,10 @@
 use crate::contents::Fingerprint;
 use crate::wire::{Integrity, SMALL_BYTES_MAX};
 use atomic_write_file::AtomicWriteFile;
-use holdfast_files::{Folder, KEYS, ObjectName, begin_writeback, list_directory};
+use holdfast_files::{
+    Folder, KEYS, ObjectName, SUMMARY_END_MAX, begin_writeback, identify_manifest, list_directory,
+};
+use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FlockOperation, XattrFlags};
 use rustix::io::Errno;
@@ -306,6 +309,21 @@ impl Disk {
         }
         objects.sort_unstable();
         Ok(objects)
+    }
+
+    /// Reads a folder's manifests to find its key. Also returns the newest save's id, even if unreadable.
+    pub fn identify(&self, path: &str) -> io::Result<Option<(Folder, SaveId)>> {
+        let manifests: Vec<ObjectName> =
+            self.objects(path)?.into_iter().rev().filter(|it| it.part == 0).collect();
+        for manifest in &manifests {
+            let found = self.read(&format!("{path}/{manifest}"), 0..SUMMARY_END_MAX)?;
+            if let Some((folder, _)) =
+                found.and_then(|it| identify_manifest(&it.bytes)).filter(|it| it.0.path() == path)
+            {
+                return Ok(Some((folder, manifests[0].save)));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the size of each of `names` in `folder`, or `None` for a missing file.

@@ -31,7 +31,6 @@ mod disk;
 mod error;
 mod fetcher;
 mod follower;
-mod identify;
 mod inspection;
 mod key_state;
 mod key_work;

@@ -6,7 +6,6 @@ use crate::disk::Disk;
 use crate::error::{ReplicaError, Result};
 use crate::fetcher::FetchContext;
 use crate::follower::follow;
-use crate::identify::identify;
 use crate::inspection::inspect;
 use crate::maintenance::{await_witnesses, keep_earlier_claims, keep_open};
 use crate::own::{ObjectSource, ReplicaDirectory};
@@ -237,7 +236,7 @@ fn keys_after(disk: &Disk, after: &str) -> std::io::Result<Reply> {
     let began = Instant::now();
     let mut keys = Vec::new();
     for path in paths.into_iter().filter(|path| path.as_str() > after) {
-        keys.extend(identify(disk, &path)?);
+        keys.extend(disk.identify(&path)?);
         if keys.len() == KEYS_PER_PAGE || began.elapsed() >= PAGE_TIME_MAX {
             return Ok(Reply::Keys { keys, next: Some(path) });
         }

@@ -3,7 +3,6 @@
 use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::error::Result;
-use crate::identify::identify;
 use crate::inspection::measure;
 use crate::own::ObjectSource;
 use crate::raft::{folder_of, key_of};
@@ -183,7 +182,7 @@ impl Scrubber<'_> {
                         .try_for_each(|(name, _)| own.remove_file(disk, &format!("{path}/{name}")))?;
                     return Ok(None);
                 }
-                Ok(identify(disk, &path)?.and_then(|(folder, _)| key_of(&folder)))
+                Ok(disk.identify(&path)?.and_then(|(folder, _)| key_of(&folder)))
             });
             self.throttled(sweep).await?.inspect(|key| self.collector.note_upload(key));
         }
