@@ -7,7 +7,7 @@ use crate::completer::Completer;
 use crate::disk::{Disk, unless_missing};
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
-use crate::raft::{folder_of, key_of};
+use crate::raft::{SCAN_ROWS, folder_of, key_of};
 use crate::wire::SizeClass::Bulk;
 use holdfast_files::{Folder, ObjectName};
 use holdfast_keys::KeyReads;
@@ -31,7 +31,6 @@ const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
 /// The interval between collections of often-saved keys. Each attempt may briefly block the key's saves.
 const BUSY_TICK: Duration = Duration::from_secs(5);
-const SCAN_ROWS: usize = 256;
 /// The batch size for deletions, so that a large collection is not mistaken for a hung disk.
 const DELETIONS_AT_ONCE: usize = 32;
 

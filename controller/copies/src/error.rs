@@ -2,7 +2,8 @@ use bincode::{Decode, Encode};
 use holdfast_files::FilesError;
 use holdfast_tables::StateError;
 
-pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
+pub(crate) type Result<T, E = ReplicaError> = std::result::Result<T, E>;
+pub(crate) type FilesResult<T> = Result<T, FilesError>;
 
 /// The prefix of every error message about a full replica.
 pub(crate) const FULL: &str = "the store is full";

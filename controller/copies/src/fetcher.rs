@@ -1,6 +1,6 @@
 //! Fetches the objects that this replica lacks from the other members' replicas.
 
-use crate::error::{ReplicaError, Result};
+use crate::error::{FilesResult, ReplicaError, Result};
 use crate::key_work::KeyWork;
 use crate::own::ReplicaDirectory;
 use crate::peers::Peers;
@@ -114,8 +114,6 @@ impl Fetcher {
     }
 }
 
-type FilesResult<T> = std::result::Result<T, FilesError>;
-
 fn read_only<T>() -> FilesResult<T> {
     Err(FilesError::Invalid("the other copies are only read from here".into()))
 }
@@ -134,9 +132,7 @@ impl Objects for Fetcher {
             Err(ReplicaError::Full(_)) => return Err(fetching.own.refuse(1).into()),
             writable => writable?,
         }
-        self.permit
-            .get_or_init(|| fetching.permits.clone().acquire_owned().map(std::result::Result::ok))
-            .await;
+        self.permit.get_or_init(|| fetching.permits.clone().acquire_owned().map(Result::ok)).await;
         let began = self.returned_at.lock().unwrap_or_else(Instant::now);
         let Some(Found { bytes, .. }) = fetching.find(folder, name, range, self.missing_on).await? else {
             return Ok(None);

@@ -4,7 +4,7 @@ use crate::backlog::Backlog;
 use crate::collector::Collector;
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
-use crate::raft::RaftNode;
+use crate::raft::{RaftNode, SCAN_ROWS};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_state::files::{CopyReads, RequiredSave};
@@ -15,7 +15,6 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 /// The interval between scans of the log. All of a key's saves within one interval cost one check.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
-const SCAN_ROWS: usize = 256;
 const KEYS_AT_ONCE: usize = 4;
 /// Limits the backlog, and so the memory of a replica that is far behind.
 const LACKING_KEYS_MAX: u64 = 200_000;

@@ -6,7 +6,7 @@
 use crate::completer::Completer;
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
-use crate::raft::folder_of;
+use crate::raft::{SCAN_ROWS, folder_of};
 use crate::wire::SizeClass::Small;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_files::{FilesError, ObjectName};
@@ -22,7 +22,6 @@ const KEYS_PER_JOB: usize = 32;
 const JOBS_AT_ONCE: usize = 4;
 /// The length of a manifest's prefix that usually contains its summary.
 const PREFIX_BYTES: u64 = 16 << 10;
-const SCAN_ROWS: usize = 256;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Corrects the size in the marker file. If a save that the marker claims is missing, rechecks every key.

@@ -1,11 +1,12 @@
 //! Presents this controller's replica as a store, in which a damaged object counts as missing.
 
+use crate::error::FilesResult;
 use crate::own::{ObjectSource, ReplicaDirectory};
 use crate::wire::Integrity;
 use crate::wire::SizeClass::Small;
 use async_trait::async_trait;
 use bytes::Bytes;
-use holdfast_files::{FilesError, Folder, Objects, joined};
+use holdfast_files::{Folder, Objects, joined};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -19,8 +20,6 @@ pub(crate) enum Purpose {
 }
 
 pub(crate) struct OwnObjects(pub Arc<ReplicaDirectory>, pub Purpose);
-
-type FilesResult<T> = std::result::Result<T, FilesError>;
 
 #[async_trait]
 impl Objects for OwnObjects {

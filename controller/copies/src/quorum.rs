@@ -1,6 +1,6 @@
 //! The store as a whole: writes and listings need a majority of the voters' replicas, and reads need one.
 
-use crate::error::{FULL, NO_INODES, ReplicaError, Result, reasons};
+use crate::error::{FULL, FilesResult, NO_INODES, ReplicaError, Result, reasons};
 use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::raft::key_of;
@@ -298,8 +298,6 @@ fn verdict(mut errors: BTreeMap<u64, ReplicaError>) -> ReplicaError {
         () => ReplicaError::Failed(text),
     }
 }
-
-type FilesResult<T> = std::result::Result<T, FilesError>;
 
 #[async_trait]
 impl Objects for Quorum {

@@ -8,6 +8,9 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, CODE_NAMESPACE, SaveId};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// The number of rows that a scan of the state reads at a time, before it yields to other tasks.
+pub(crate) const SCAN_ROWS: usize = 256;
+
 /// An authenticated connection to another member.
 pub trait Channel: AsyncRead + AsyncWrite + Send + Unpin {}
 

@@ -5,7 +5,7 @@ use crate::completer::Completer;
 use crate::error::Result;
 use crate::inspection::measure;
 use crate::own::ObjectSource;
-use crate::raft::{folder_of, key_of};
+use crate::raft::{SCAN_ROWS, folder_of, key_of};
 use crate::search::MissingOn;
 use crate::wire::Integrity;
 use crate::wire::SizeClass::Bulk;
@@ -24,7 +24,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// How long a folder with packs but no manifest must be unchanged before it is emptied.
 const STRAY_AGE: Duration = Duration::from_secs(24 * 3_600);
-const SCAN_ROWS: usize = 256;
 
 pub(crate) struct Scrubber<'a> {
     pub completer: &'a Completer,

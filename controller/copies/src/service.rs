@@ -84,11 +84,11 @@ impl BuiltInStore {
     }
 
     /// Spawns `work` on the store's thread. Dropping the returned future cancels it.
-    fn run<T, E, F>(&self, work: F) -> impl Future<Output = std::result::Result<T, E>> + Send + use<T, E, F>
+    fn run<T, E, F>(&self, work: F) -> impl Future<Output = Result<T, E>> + Send + use<T, E, F>
     where
         T: Send + 'static,
         E: From<ReplicaError> + Send + 'static,
-        F: Future<Output = std::result::Result<T, E>> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let task = AbortOnDropHandle::new(self.thread.spawn(work));
         async {
@@ -210,7 +210,7 @@ impl BuiltInStore {
         &self,
         accepts_loss: bool,
         progress: Arc<Mutex<String>>,
-    ) -> std::result::Result<u64, TakeOverError> {
+    ) -> Result<u64, TakeOverError> {
         let quorum = self.quorum.clone();
         let survey = self.survey.clone();
         self.run(async move {
@@ -220,10 +220,7 @@ impl BuiltInStore {
     }
 
     /// Returns the findings of a dry run of [`Self::take_over`].
-    pub async fn plan_take_over(
-        &self,
-        progress: Arc<Mutex<String>>,
-    ) -> std::result::Result<TakeOverPlan, TakeOverError> {
+    pub async fn plan_take_over(&self, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, TakeOverError> {
         let quorum = self.quorum.clone();
         let survey = self.survey.clone();
         self.run(async move {

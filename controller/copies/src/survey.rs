@@ -29,7 +29,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the voters that is not requested again within this time starts its wait over.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
-pub(crate) type Reports = BTreeMap<u64, std::result::Result<Report, String>>;
+pub(crate) type Reports = BTreeMap<u64, Result<Report, String>>;
 
 /// A requested change of the voters that is waiting for the replicas.
 struct Wait {
@@ -212,7 +212,7 @@ impl Survey {
         let none = Reports::new();
         let reports =
             reports.as_ref().filter(|(at, _)| at.elapsed() < REPORT_AGE_MAX).map_or(&none, |it| &it.1);
-        let complete = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+        let complete = |(&member, report): (&u64, &Result<Report, String>)| {
             let report = report.as_ref().ok()?;
             Some((ReplicaId { member, directory: report.directory? }, report.progress.complete))
         };
@@ -248,7 +248,7 @@ pub fn shortfall(copy: &CopyStatus) -> String {
 }
 
 fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
-    let copy = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+    let copy = |(&member, report): (&u64, &Result<Report, String>)| {
         let voter = voters.contains(member);
         let report = match report {
             Ok(report) => report,

@@ -3,7 +3,7 @@
 use crate::error::ReplicaError;
 use crate::own::OPENING;
 use crate::quorum::Quorum;
-use crate::raft::{folder_of, key_of, key_text};
+use crate::raft::{SCAN_ROWS, folder_of, key_of, key_text};
 use crate::survey::Survey;
 use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
@@ -29,7 +29,6 @@ const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
 /// Maximum number of rolled back keys, and of checkpoint problems, that a take-over plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
-const SCAN_ROWS: usize = 256;
 /// Maximum attempts to record a key's adopted save. An attempt is refused if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
