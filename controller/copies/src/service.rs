@@ -211,22 +211,14 @@ impl BuiltInStore {
         accepts_loss: bool,
         progress: Arc<Mutex<String>>,
     ) -> Result<u64, TakeOverError> {
-        let quorum = self.quorum.clone();
-        let survey = self.survey.clone();
-        self.run(async move {
-            TakeOver { quorum, survey: &survey, accepts_loss, progress: &progress }.run().await
-        })
-        .await
+        let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
+        self.run(async move { take_over.run(accepts_loss).await }).await
     }
 
     /// Returns the findings of a dry run of [`Self::take_over`].
     pub async fn plan_take_over(&self, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, TakeOverError> {
-        let quorum = self.quorum.clone();
-        let survey = self.survey.clone();
-        self.run(async move {
-            TakeOver { quorum, survey: &survey, accepts_loss: false, progress: &progress }.plan().await
-        })
-        .await
+        let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
+        self.run(async move { take_over.plan().await }).await
     }
 
     /// Returns this replica's metrics, or `None` if the controller has no directory.

@@ -46,11 +46,10 @@ fn failed(error: impl Into<ReplicaError>) -> TakeOverError {
     error.into().into()
 }
 
-pub(crate) struct TakeOver<'a> {
+pub(crate) struct TakeOver {
     pub quorum: Arc<Quorum>,
-    pub survey: &'a Survey,
-    pub accepts_loss: bool,
-    pub progress: &'a Mutex<String>,
+    pub survey: Arc<Survey>,
+    pub progress: Arc<Mutex<String>>,
 }
 
 struct Directories {
@@ -73,7 +72,7 @@ struct KeyChoice {
     problems: Vec<String>,
 }
 
-impl TakeOver<'_> {
+impl TakeOver {
     /// Returns the saves that [`Self::run`] would lose. Replicates saves, but changes nothing else.
     pub async fn plan(&self) -> Result<TakeOverPlan> {
         let directories = self.directories().await?;
@@ -93,9 +92,9 @@ impl TakeOver<'_> {
     }
 
     /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
-    pub async fn run(&self) -> Result<u64> {
+    pub async fn run(&self, accepts_loss: bool) -> Result<u64> {
         let directories = self.directories().await?;
-        if directories.are_too_few && !self.accepts_loss {
+        if directories.are_too_few && !accepts_loss {
             let absent: String = directories.problems.iter().flat_map(|why| ["; ", why]).collect();
             return Err(TakeOverError::WouldLose(format!(
                 "the controllers do not have a majority of the directories that the earlier cluster had, so the latest saves \
@@ -104,7 +103,12 @@ impl TakeOver<'_> {
             )));
         }
         let choices = self.choose_all(&directories).await?;
-        choices.iter().try_for_each(|choice| self.check_consent(choice))?;
+        if !accepts_loss && let Some((key, lost)) = choices.iter().find_map(|it| Some((&it.key, it.lost?))) {
+            return Err(TakeOverError::WouldLose(format!(
+                "no directory has all of save {lost} of {}; with --accept-loss such keys go back to an earlier save",
+                key_text(key)
+            )));
+        }
         // Consider the saves' epochs too: an epoch's ownership claim may have been lost with its directories.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
@@ -312,16 +316,6 @@ impl TakeOver<'_> {
                 Err(ReplicaError::Missing(_)) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
-        }
-    }
-
-    fn check_consent(&self, choice: &KeyChoice) -> Result<()> {
-        match choice.lost {
-            Some(lost) if !self.accepts_loss => Err(TakeOverError::WouldLose(format!(
-                "no directory has all of save {lost} of {}; with --accept-loss such keys go back to an earlier save",
-                key_text(&choice.key)
-            ))),
-            _ => Ok(()),
         }
     }
 
