@@ -33,6 +33,7 @@ struct BacklogEntry {
     due: Option<Instant>,
 }
 
+#[derive(Default)]
 pub(crate) struct Backlog {
     /// The last log index that a scan of the required saves has read.
     pub scanned: u64,
@@ -46,13 +47,7 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     pub fn new(complete: u64) -> Self {
-        Self {
-            scanned: complete,
-            reached: complete,
-            keys: BTreeMap::new(),
-            queue: BTreeSet::new(),
-            stuck: None,
-        }
+        Self { scanned: complete, reached: complete, ..Self::default() }
     }
 
     /// Queues a key whose required save changed at log index `index`.

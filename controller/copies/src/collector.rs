@@ -160,9 +160,7 @@ impl Collector {
         let mut being_read = self.busy_keys.lock().opened(key);
         being_read.extend(&collecting.being_read);
         let collected = self.delete_garbage(key, anchor, &being_read, BUSY_DELAY).await;
-        if collecting.was_stopped() {
-            return Err(ReplicaError::Busy("one of its saves is being read".into()));
-        }
+        collecting.check_not_stopped()?;
         collected.map(drop)
     }
 

@@ -49,9 +49,12 @@ pub(crate) struct CollectionGuard {
 }
 
 impl CollectionGuard {
-    /// Returns true if a new reader has stopped the garbage collection, so that further deletions fail.
-    pub fn was_stopped(&self) -> bool {
-        self.deleting.was_stopped()
+    /// Fails if a new reader has stopped the garbage collection, which makes further deletions fail.
+    pub fn check_not_stopped(&self) -> Result<()> {
+        if self.deleting.was_stopped() {
+            return Err(ReplicaError::Busy("one of its saves is being read".into()));
+        }
+        Ok(())
     }
 }
 

@@ -28,6 +28,12 @@ pub enum ReplicaError {
     Failed(String),
 }
 
+impl ReplicaError {
+    pub(crate) fn silent() -> Self {
+        Self::Unreachable("it does not respond".into())
+    }
+}
+
 impl From<StateError> for ReplicaError {
     fn from(error: StateError) -> Self {
         Self::Failed(format!("cannot read the state: {error}"))

@@ -91,7 +91,7 @@ impl Connection {
             Ok(_) => Err(ReplicaError::Unreachable("the connection has broken".into())),
             Err(_) => {
                 self.closed.cancel();
-                Err(ReplicaError::Unreachable("it does not respond".into()))
+                Err(ReplicaError::silent())
             }
         }
     }

@@ -97,9 +97,8 @@ impl Quorum {
                 (member, pending.await)
             }
         };
-        let silent = ReplicaError::Unreachable("it does not respond".into());
         let mut errors: BTreeMap<u64, ReplicaError> =
-            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+            voters.sets.iter().flatten().map(|it| (*it, ReplicaError::silent())).collect();
         let mut pending: FuturesUnordered<_> =
             errors.keys().map(|member| send(*member, Duration::ZERO)).collect();
         let mut replicas = Vec::new();
@@ -234,9 +233,8 @@ impl Quorum {
         let is_majority = |members: &[u64]| {
             voters.sets.iter().all(|set| 2 * set.iter().filter(|it| members.contains(it)).count() > set.len())
         };
-        let silent = ReplicaError::Unreachable("it does not respond".into());
         let mut errors: BTreeMap<u64, ReplicaError> =
-            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+            voters.sets.iter().flatten().map(|it| (*it, ReplicaError::silent())).collect();
         let request = Request::List { folder };
         let send = |&member: &u64| {
             self.request(member, request.clone(), Bytes::new()).map(move |reply| (member, reply))

@@ -163,9 +163,7 @@ impl Reclaimer {
         let spared = [history, &completer.raft.protected_saves(key)?, &collecting.being_read].concat();
         let garbage = completer.key_store(key).garbage(anchor.save.id, &spared, u64::MAX, 0).await?;
         let collected = delete_objects(&completer.own, key, garbage.objects).await;
-        if collecting.was_stopped() {
-            return Err(ReplicaError::Busy("one of its saves is being read".into()));
-        }
+        collecting.check_not_stopped()?;
         collected?;
         Ok(collecting.being_read.iter().copied().filter(|save| !history.contains(save)).collect())
     }

@@ -41,16 +41,13 @@ pub(crate) type Attempt<'a> = (u64, BoxFuture<'a, Result<Replied>>);
 /// other. `lacking` counts the replicas outside `attempts` that are known to lack the object.
 pub(crate) async fn search(
     attempts: Vec<Attempt<'_>>,
-    lacking: usize,
+    mut lacking: usize,
     missing_on: MissingOn,
     class: SizeClass,
 ) -> Result<Option<Found>> {
     let all = attempts.len() + lacking;
-    let mut lacking = lacking;
-    let mut errors: BTreeMap<u64, ReplicaError> = attempts
-        .iter()
-        .map(|(member, _)| (*member, ReplicaError::Unreachable("it does not respond".into())))
-        .collect();
+    let mut errors: BTreeMap<u64, ReplicaError> =
+        attempts.iter().map(|(member, _)| (*member, ReplicaError::silent())).collect();
     let mut best: Option<Found> = None;
     let mut unsent = attempts.into_iter();
     let mut pending = FuturesUnordered::new();

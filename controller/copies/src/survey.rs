@@ -92,8 +92,7 @@ impl Survey {
     async fn broadcast(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
         let send = async |member| {
             let reply = timeout(limit, self.quorum.request(member, request.clone(), Bytes::new())).await;
-            let reply =
-                reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
+            let reply = reply.unwrap_or_else(|_| Err(ReplicaError::silent()));
             (member, reply.map(|(reply, _)| reply))
         };
         Ok(join_all(self.quorum.peers.raft.members()?.into_iter().map(send)).await.into_iter().collect())
