@@ -6,9 +6,7 @@ use crate::listing::{BackendQuery, DroneFilter, KeyFilter, page, query, rows};
 use crate::policy::RequestOptions;
 use crate::targets::normal_url;
 use crate::token_file::TokenFile;
-use crate::transport::{
-    Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key, with_causes,
-};
+use crate::transport::{Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
@@ -26,6 +24,7 @@ use holdfast_api::lock::{
 };
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
+use holdfast_resolver::http::root_cause;
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
@@ -603,7 +602,7 @@ impl SnapshotStream {
         let broken = |detail| ClientError::BadResponse { url: self.url.clone(), detail };
         match tokio::time::timeout(SNAPSHOT_SILENCE, self.response.chunk()).await {
             Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", with_causes(&error)))),
+            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", root_cause(&error)))),
             Err(_) => {
                 Err(broken(format!("the backup has stopped: no data for {} s", SNAPSHOT_SILENCE.as_secs())))
             }
@@ -623,7 +622,7 @@ impl OutputStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let broken = |error| ClientError::BadResponse {
             url: self.url.clone(),
-            detail: format!("the output broke off: {}", with_causes(&error)),
+            detail: format!("the output broke off: {}", root_cause(&error)),
         };
         while let Some(chunk) = self.response.chunk().await.map_err(broken)? {
             let output: Bytes = chunk.into_iter().filter(|byte| *byte != OUTPUT_KEEP_ALIVE).collect();

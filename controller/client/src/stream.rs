@@ -4,7 +4,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
 use crate::sse::{Event, Parser};
-use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt, with_causes};
+use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt};
 use crate::watch::KeyWatch;
 use futures::future::join_all;
 use futures::{Stream, stream};
@@ -13,6 +13,7 @@ use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
 use holdfast_api::{ApiError, ApiErrorKind, BackendStatus};
 use holdfast_members::ClusterRef;
+use holdfast_resolver::http::root_cause;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -79,7 +80,7 @@ impl Events {
                 self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error))
             }
             Ok(Err(error)) => {
-                tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
+                tracing::debug!(url = %self.url, error = %root_cause(&error), "a stream broke");
                 Ok(false)
             }
             Ok(Ok(None)) | Err(_) => Ok(false),

@@ -16,7 +16,7 @@ use holdfast_api::http::{
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
 use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
-use holdfast_resolver::http::awaits_first_lookup;
+use holdfast_resolver::http::{awaits_first_lookup, root_cause};
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -257,7 +257,7 @@ impl Transport {
         let members = targets::given(urls)?;
         Ok(Self {
             connections: Connections::new(tls)
-                .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?,
+                .map_err(|error| ClientError::Unreachable { detail: root_cause(&error) })?,
             members,
             token_file,
             probing: Mutex::default(),
@@ -626,9 +626,9 @@ impl Transport {
                     if error.is_timeout() {
                         self.connections.record_connect_timeout(patience);
                     }
-                    return Attempt::NotConnected(with_causes(&error));
+                    return Attempt::NotConnected(root_cause(&error));
                 }
-                Err(error) => return Attempt::Lost(with_causes(&error)),
+                Err(error) => return Attempt::Lost(root_cause(&error)),
             };
             self.connections.record_response(sent_at.elapsed());
             if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
@@ -689,7 +689,7 @@ impl Transport {
                 request = request.header(name, value.as_bytes());
             }
         }
-        request.build().map_err(|error| with_causes(&error))
+        request.build().map_err(|error| root_cause(&error))
     }
 }
 
@@ -731,7 +731,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
     let mut body = BytesMut::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(with_causes(&error)))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(root_cause(&error)))? {
         if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
             return Err(Attempt::Garbled(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }
@@ -755,16 +755,4 @@ pub(crate) fn error_excerpt(error: &dyn std::error::Error) -> String {
 
 fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body.get(..EXCERPT_BYTES_MAX).unwrap_or(body)).into_owned()
-}
-
-/// Returns the innermost cause, such as "connection refused". The outer errors only repeat the URL.
-pub(crate) fn with_causes(error: &reqwest::Error) -> String {
-    if let Some(problem) = holdfast_tls::explain(error) {
-        return problem;
-    }
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
 }

@@ -1,11 +1,11 @@
 //! Probes every known controller at an administrator's request.
 
-use super::trial::cause;
 use super::{CONNECT_TIMEOUT, Discovery, http_client};
 use futures::future::join_all;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::reach::UrlProbe;
 use holdfast_members::{LISTING_PATH, MemberListing};
+use holdfast_resolver::http::root_cause;
 use reqwest::{Client, StatusCode};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,7 +60,7 @@ impl Discovery {
     /// Returns the id of the member that responds at `url`, if it identifies itself.
     async fn responder(&self, http: &Client, url: &str, may_list: bool) -> Result<Option<u64>, String> {
         let request = self.members.prepare(http.get(format!("{url}{LISTING_PATH}")), url);
-        let response = request.send().await.map_err(|error| cause(&error))?;
+        let response = request.send().await.map_err(|error| root_cause(&error))?;
         match response.status() {
             StatusCode::OK => {
                 Ok(MemberListing::read(response).await.ok_or("it is no controller")?.answered_by)
