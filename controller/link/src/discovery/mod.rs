@@ -174,10 +174,10 @@ impl Discovery {
         answers
     }
 
-    /// Asks `url` for the leader. Returns `None` if it does not respond, `Some(None)` if it knows no leader.
-    pub async fn ask(&self, url: &str) -> Option<Option<String>> {
+    /// Asks `url` for the leader. Returns `None` if it does not respond, or knows no leader.
+    async fn leader_named_by(&self, url: &str) -> Option<String> {
         match self.reply_of(url).await? {
-            Reply::Leader(leader) => Some(leader),
+            Reply::Leader(leader) => leader,
             Reply::UseTls(_) => None,
         }
     }
@@ -212,12 +212,12 @@ impl Discovery {
 
     /// Returns the leader's URL if it differs from `url`, responds, and confirms that it leads.
     pub async fn better_than(&self, url: &str) -> Option<String> {
-        let named = self.ask(url).await??;
+        let named = self.leader_named_by(url).await?;
         if named == url || self.is_avoided(&named) {
             return None;
         }
         // Confirm with the named leader, since a follower's view may be stale.
-        (self.ask(&named).await?? == named).then_some(named)
+        (self.leader_named_by(&named).await? == named).then_some(named)
     }
 
     /// Returns whether the controller can serve requests, which requires it to reach a majority.

@@ -35,6 +35,7 @@ const READ_BUFFER_BYTES: usize = 8 * 1024;
 const REASON_CHARS_MAX: usize = 512;
 
 pub type Socket = WebSocketStream<holdfast_tls::Stream<SilenceLimit>>;
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
@@ -110,7 +111,7 @@ impl Discovery {
         handshake: &impl Serialize,
     ) -> Result<(Socket, ControllerHandshake), SocketError> {
         let mut socket = match timeout(CONNECT_TIMEOUT, self.connect(controller, purpose)).await {
-            Ok(connected) => connected.map_err(SocketError::Connect)?,
+            Ok(connected) => connected.map_err(|error| SocketError::Connect(error.to_string()))?,
             Err(_) => return Err(SocketError::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))),
         };
         let exchange = async {
@@ -130,33 +131,28 @@ impl Discovery {
         }
     }
 
-    async fn connect(&self, controller: &str, purpose: Purpose<'_>) -> Result<Socket, String> {
-        let text = |error: &dyn std::error::Error| error.to_string();
-        let url = Url::parse(controller).map_err(|error| text(&error))?;
+    async fn connect(&self, controller: &str, purpose: Purpose<'_>) -> Result<Socket, BoxError> {
+        let url = Url::parse(controller)?;
         let host = url.host_str().unwrap_or_default();
         let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
-        let socket = holdfast_resolver::connect(&address).await.map_err(|error| text(&error))?;
-        socket.set_nodelay(true).map_err(|error| text(&error))?;
-        socket2::SockRef::from(&socket)
-            .set_tcp_user_timeout(Some(SEND_TIMEOUT))
-            .map_err(|error| text(&error))?;
+        let socket = holdfast_resolver::connect(&address).await?;
+        socket.set_nodelay(true)?;
+        socket2::SockRef::from(&socket).set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
         let socket = SilenceLimit::new(socket, READ_TIMEOUT);
         let stream = match url.scheme() {
             // Strip the brackets from an IPv6 address, since certificates have none.
             "https" => self.tls.connect(host.trim_matches(['[', ']']), socket).await,
             _ => Ok(holdfast_tls::Stream::Plain(socket)),
         };
-        let stream = stream.map_err(|error| explain(&error).unwrap_or_else(|| text(&error)))?;
-        let mut request = purpose.url(controller).into_client_request().map_err(|error| text(&error))?;
+        let stream = stream.map_err(|error| explain(&error).unwrap_or_else(|| error.to_string()))?;
+        let mut request = purpose.url(controller).into_client_request()?;
         if let Some(token) = self.members.list().token(controller) {
-            let mut value = HeaderValue::try_from(format!("Bearer {}", token.secret()));
-            if let Ok(value) = &mut value {
-                value.set_sensitive(true);
-            }
-            request.headers_mut().insert(AUTHORIZATION, value.map_err(|error| text(&error))?);
+            let mut value = HeaderValue::try_from(format!("Bearer {}", token.secret()))?;
+            value.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, value);
         }
         if purpose.needs_large_packets {
-            let padding = HeaderValue::try_from("x".repeat(PADDING_BYTES)).map_err(|error| text(&error))?;
+            let padding = HeaderValue::try_from("x".repeat(PADDING_BYTES))?;
             request.headers_mut().insert(PADDING_HEADER, padding);
         }
         let mut config = WebSocketConfig::default();
@@ -169,9 +165,9 @@ impl Discovery {
                 if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) =>
             {
                 let body = response.body().as_deref().unwrap_or_default();
-                Err(self.report_refusal(controller, purpose, response.status(), body))
+                Err(self.report_refusal(controller, purpose, response.status(), body).into())
             }
-            Err(error) => Err(explain(&error).unwrap_or_else(|| text(&error))),
+            Err(error) => Err(explain(&error).unwrap_or_else(|| error.to_string()).into()),
         }
     }
 
