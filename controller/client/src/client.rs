@@ -4,7 +4,6 @@ use crate::background::BackgroundWork;
 use crate::error::ClientError;
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, page, query, rows};
 use crate::policy::RequestOptions;
-use crate::targets::normal_url;
 use crate::token_file::TokenFile;
 use crate::transport::{Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key};
 use bytes::Bytes;
@@ -12,6 +11,7 @@ use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
+use holdfast_api::health::Health;
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClockOffsets, ClusterInfo, ClusterState,
     ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
@@ -330,7 +330,7 @@ impl Client {
     pub async fn get_cluster_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
-        self.members_of(&self.transport.once(&call, &normal_url(url)?).await?)
+        self.members_of(&self.transport.once(&call, url).await?)
     }
 
     /// Gets the offsets that convert the cluster times in responses to wall-clock times.
@@ -384,7 +384,7 @@ impl Client {
     /// Asks the waiting controller at `url` to form a cluster. Makes one attempt; it is safe to repeat at the same controller.
     pub async fn init_cluster_at(&self, url: &str, init: &InitCluster) -> Result<InitResult, ClientError> {
         let call = self.post(["ctrl", "cluster", "init"], init)?;
-        self.transport.once(&call, &normal_url(url)?).await?.json()
+        self.transport.once(&call, url).await?.json()
     }
 
     /// Removes a member forever. A repeated request changes nothing.
@@ -440,7 +440,7 @@ impl Client {
     /// whether it did. Makes one attempt.
     pub async fn transfer_leader_at(&self, url: &str, to: Option<u64>) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "transfer-leader"], &TransferLeader { to })?;
-        let done: DrainResult = self.transport.once(&call, &normal_url(url)?).await?.json()?;
+        let done: DrainResult = self.transport.once(&call, url).await?.json()?;
         Ok(done.updated)
     }
 
@@ -480,11 +480,16 @@ impl Client {
 
     /// Returns whether the controller at `url` can serve linearizable reads. Makes one attempt.
     pub async fn ready_at(&self, url: &str) -> Result<bool, ClientError> {
-        match self.transport.once(&self.get(["ctrl", "ready"]), &normal_url(url)?).await {
+        match self.transport.once(&self.get(["ctrl", "ready"]), url).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(..) | ClientError::BadResponse { .. }) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Asks the controller at `url` whether the cluster is healthy, which needs no leader. Makes one attempt.
+    pub async fn verdict_at(&self, url: &str) -> Result<Health, ClientError> {
+        self.transport.once(&self.get(["ctrl", "health"]), url).await?.json()
     }
 
     async fn set_renewal(&self, verb: &str, name: &str, namespace: &str) -> Result<(), ClientError> {

@@ -1,4 +1,4 @@
-//! Client methods for the saved files of keys, and for the stores that hold them.
+//! Client methods for the saved files of keys, the stores that hold them, and their backups.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -10,7 +10,9 @@ use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores,
     Save, TakeOver,
 };
+use holdfast_api::files_backups::{BackupList, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
+use holdfast_api::http::DrainResult;
 use serde::de::DeserializeOwned;
 
 /// Minimum timeout of an attempt in which the controller waits for a drone and its store.
@@ -145,6 +147,16 @@ impl Client {
             call.query.push(("code", "true".to_owned()));
         }
         self.ask_store(call).await
+    }
+
+    /// Gets the age and the result of the backups to each target.
+    pub async fn backups(&self) -> Result<Vec<BackupStatus>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "files", "backups"])).await?.json::<BackupList>()?.backups)
+    }
+
+    /// Reports a backup's start, result or removal to the cluster. Returns whether anything changed.
+    pub async fn report_backup(&self, report: &BackupReport) -> Result<bool, ClientError> {
+        Ok(self.run(&self.post(["ctrl", "files", "backups"], report)?).await?.json::<DrainResult>()?.updated)
     }
 
     pub(crate) async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {

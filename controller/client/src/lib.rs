@@ -37,11 +37,11 @@
 //!   transport: attempt ──HTTP──▶ a controller ──▶ answer + x-holdfast-leader
 //!        ▲         │                                        │
 //!        │         ▼ outcome                                ▼
-//!        └── policy::decide ◀───────────────────────── targets (the controllers, the leader)
+//!        └── policy::decide ◀───────────────────────── members (the controllers, the leader)
 //!            Done │ Retry {url, delay} │ OutcomeUnknown │ Unreachable
 //! ```
 //!
-//! `policy`, `targets` and `sse` make the decisions, and `transport` and `stream` do the IO. `sharing`
+//! `policy` and `sse` make the decisions, and `transport` and `stream` do the IO. `sharing`
 //! batches the first attempts of concurrent acquires, releases and connects into one request.
 //!
 //! Invariants:
@@ -64,7 +64,6 @@
 #![warn(missing_docs)]
 
 mod background;
-mod backups;
 mod batch_queue;
 mod certificates;
 mod client;
@@ -73,7 +72,6 @@ mod connections;
 mod error;
 mod exec;
 mod files;
-mod health;
 mod hold;
 mod holder;
 mod holder_watch;
@@ -89,7 +87,6 @@ mod reach;
 mod sharing;
 mod sse;
 mod stream;
-mod targets;
 mod templates;
 mod token_file;
 mod transport;
@@ -106,7 +103,7 @@ pub use lease::Lease;
 pub use lease_state::{Deadlines, LeaseState, Lost};
 pub use listing::{BackendQuery, DroneFilter, KeyFilter};
 pub use policy::RequestOptions;
-pub use targets::URLS_MAX;
 pub use watch::KeyWatch;
 
+pub use holdfast_members::URLS_MAX;
 pub use holdfast_tls::{ClientTls, TlsError};

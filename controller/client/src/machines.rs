@@ -2,7 +2,6 @@
 
 use crate::client::{Client, loss_query};
 use crate::error::ClientError;
-use crate::targets::normal_url;
 use crate::transport::Call;
 use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machines::{
@@ -65,12 +64,12 @@ impl Client {
     #[doc(hidden)]
     pub async fn report_at(&self, url: &str, report: &MachineReport) -> Result<ReportReceipt, ClientError> {
         let call = Call { changes_state: false, ..self.post(["machine", "report"], report)? };
-        self.transport.once(&call, &normal_url(url)?).await?.json()
+        self.transport.once(&call, url).await?.json()
     }
 
     #[doc(hidden)]
     pub async fn shared_settings_at(&self, url: &str) -> Result<Joined, ClientError> {
-        self.transport.once(&self.get(["machine", "settings"]), &normal_url(url)?).await?.json()
+        self.transport.once(&self.get(["machine", "settings"]), url).await?.json()
     }
 
     #[doc(hidden)]
@@ -81,7 +80,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn check_join_at(&self, url: &str, check: &JoinCheck) -> Result<JoinChecked, ClientError> {
         let call = Call { changes_state: false, ..self.post(["machine", "check"], check)? };
-        self.transport.once(&call, &normal_url(url)?).await?.json()
+        self.transport.once(&call, url).await?.json()
     }
 
     #[doc(hidden)]

@@ -4,10 +4,10 @@ use crate::batch_queue::BatchQueues;
 use crate::connections::{Connections, Patience};
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
-use crate::targets;
 use crate::token_file::TokenFile;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
+use holdfast_api::address::advertised_url;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::{
     CLAIM_HEADER, CLUSTER_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MANAGED_HEADER,
@@ -15,7 +15,7 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
-use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
+use holdfast_members::{ClusterRef, HEALTHY_MS, Members, URLS_MAX};
 use holdfast_resolver::http::{awaits_first_lookup, root_cause};
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
@@ -254,7 +254,12 @@ impl Transport {
         tls: &ClientTls,
         token_file: Option<TokenFile>,
     ) -> Result<Self, ClientError> {
-        let members = targets::given(urls)?;
+        let members = Members::new(urls);
+        let count = members.order().len();
+        if !(1..=URLS_MAX).contains(&count) {
+            let problem = format!("must be given 1 to {URLS_MAX} times, got {count}");
+            return Err(FieldError::new("controller URL", problem).into());
+        }
         Ok(Self {
             connections: Connections::new(tls)
                 .map_err(|error| ClientError::Unreachable { detail: root_cause(&error) })?,
@@ -422,10 +427,11 @@ impl Transport {
         }
     }
 
-    /// Sends `call` once, to `url`, whichever cluster responds there.
+    /// Sends `call` once, to a `url` that the user has given, whichever cluster responds there.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
+        let url = advertised_url("controller URL", url)?;
         let call = Call { destination: Destination::Any, ..call.clone() };
-        self.attempt(&call, url, self.connections.patience()).await.0.into_result(&call, url)
+        self.attempt(&call, &url, self.connections.patience()).await.0.into_result(&call, &url)
     }
 
     /// Sends `call` once to `url`, and records the result for the choice of later controllers.
@@ -755,4 +761,17 @@ pub(crate) fn error_excerpt(error: &dyn std::error::Error) -> String {
 
 fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body.get(..EXCERPT_BYTES_MAX).unwrap_or(body)).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Client, ClientError, URLS_MAX};
+
+    #[test]
+    fn none_or_too_many_urls_are_refused() {
+        for count in [0, URLS_MAX + 1] {
+            let urls = (1..=count).map(|port| format!("h:{port}")).collect();
+            assert!(matches!(Client::new(urls), Err(ClientError::BadUrl(_))));
+        }
+    }
 }
