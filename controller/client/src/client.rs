@@ -15,7 +15,7 @@ use holdfast_api::health::Health;
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClockOffsets, ClusterInfo, ClusterState,
     ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
-    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, KeyStatus, LostRequest, MemberChangeResult,
+    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, KeyStatus, LostRequest, MaxTtl, MemberChangeResult,
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::{LIST_LIMIT_MAX, WAIT_SLICE_MS};
@@ -209,8 +209,7 @@ impl Client {
         filter: &KeyFilter,
         cursor: Option<String>,
     ) -> Result<KeyPage, ClientError> {
-        let fields = [("namespace", filter.namespace.clone()), ("prefix", filter.prefix.clone())];
-        self.fetch(["ctrl", "keys"], query(fields, filter.page_rows, cursor)).await
+        self.fetch(["ctrl", "keys"], query(filter.fields(), filter.page_rows, cursor)).await
     }
 
     /// Streams all held keys, page by page.
@@ -218,8 +217,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<KeyInfo, ClientError>> + Send + use<> {
-        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
-        self.listing(&["ctrl", "keys"], "keys", fields, filter.page_rows)
+        self.listing(&["ctrl", "keys"], "keys", filter.fields(), filter.page_rows)
     }
 
     /// Gets one held key. If it is free, the request is refused as `NotFound`.
@@ -405,15 +403,12 @@ impl Client {
 
     /// Chooses the correct state checksum when the replicas disagree. Returns whether anything changed.
     pub async fn accept_checksum(&self, checksum: &Checksum) -> Result<bool, ClientError> {
-        let done: DrainResult =
-            self.run(&self.post(["ctrl", "cluster", "checksum"], checksum)?).await?.json()?;
-        Ok(done.updated)
+        self.update(self.post(["ctrl", "cluster", "checksum"], checksum)?).await
     }
 
     /// Resumes a cluster that stopped because a restore superseded it. Returns whether it was stopped.
     pub async fn resume_cluster(&self) -> Result<bool, ClientError> {
-        let call = self.post_without_body(["ctrl", "cluster", "resume"]);
-        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+        self.update(self.post_without_body(["ctrl", "cluster", "resume"])).await
     }
 
     /// Raises the cluster's data format level, after an upgrade. Returns whether it was lower before.
@@ -426,14 +421,12 @@ impl Client {
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));
-        let done: DrainResult = self.run(&Call { query, ..call }).await?.json()?;
-        Ok(done.updated)
+        self.update(Call { query, ..call }).await
     }
 
     /// Raises the longest ttl of a key. Returns whether it was lower before.
     pub async fn raise_max_ttl(&self, max_ttl_ms: u64) -> Result<bool, ClientError> {
-        let call = self.post(["ctrl", "cluster", "max-ttl"], &holdfast_api::http::MaxTtl { max_ttl_ms })?;
-        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+        self.update(self.post(["ctrl", "cluster", "max-ttl"], &MaxTtl { max_ttl_ms })?).await
     }
 
     /// Asks the leader at `url` to transfer leadership to `to`, or else to a member of its choice. Returns
@@ -504,6 +497,11 @@ impl Client {
     ) -> Result<T, ClientError> {
         let call = Call { query, ..self.get(path) };
         self.run(&call).await?.json()
+    }
+
+    /// Sends a change, and returns whether it has changed anything.
+    pub(crate) async fn update(&self, call: Call) -> Result<bool, ClientError> {
+        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
     }
 
     /// Opens a stream. Returns the responding controller's URL, its unread response, and its cluster.

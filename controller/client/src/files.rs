@@ -12,7 +12,6 @@ use holdfast_api::files::{
 };
 use holdfast_api::files_backups::{BackupList, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
-use holdfast_api::http::DrainResult;
 use serde::de::DeserializeOwned;
 
 /// Minimum timeout of an attempt in which the controller waits for a drone and its store.
@@ -31,8 +30,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<FilesInfo, ClientError>> + Send + use<> {
-        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
-        self.listing(&["ctrl", "files"], "files", fields, filter.page_rows)
+        self.listing(&["ctrl", "files"], "files", filter.fields(), filter.page_rows)
     }
 
     /// Gets the saves that can be restored, newest first. It needs a connected drone of the key's store.
@@ -156,7 +154,7 @@ impl Client {
 
     /// Reports a backup's start, result or removal to the cluster. Returns whether anything changed.
     pub async fn report_backup(&self, report: &BackupReport) -> Result<bool, ClientError> {
-        Ok(self.run(&self.post(["ctrl", "files", "backups"], report)?).await?.json::<DrainResult>()?.updated)
+        self.update(self.post(["ctrl", "files", "backups"], report)?).await
     }
 
     pub(crate) async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {

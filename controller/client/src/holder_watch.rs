@@ -1,6 +1,6 @@
 //! Follows the holder of one key, and reports when it has lost contact with the cluster.
 
-use crate::client::{Client, key_query};
+use crate::client::Client;
 use crate::error::ClientError;
 use crate::holder::Holder;
 use crate::lease::sleep_until;
@@ -11,7 +11,7 @@ use crate::transport::{Call, Wait};
 use crate::watch::KeyWatch;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
-use holdfast_api::http::{KeyInfo, KeyPage};
+use holdfast_api::http::KeyPage;
 use holdfast_api::watch::{KeyEvent, KeyPosition};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use std::fmt;
@@ -154,9 +154,8 @@ impl HolderFollower {
     }
 
     async fn look_up_ttl(&mut self, token: u64) {
-        let call = Call { query: key_query(&self.name, &self.namespace), ..self.client.get(["ctrl", "key"]) };
-        if let Ok(Ok(reply)) = timeout(TTL_LOOKUP_TIMEOUT, self.client.run(&call)).await
-            && let Ok(key) = reply.json::<KeyInfo>()
+        if let Ok(Ok(key)) =
+            timeout(TTL_LOOKUP_TIMEOUT, self.client.get_key(&self.name, &self.namespace)).await
             && key.token == token
         {
             self.ttl_ms = key.ttl_ms.unwrap_or(self.ttl_ms);

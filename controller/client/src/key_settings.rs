@@ -1,6 +1,6 @@
 //! A key's variables and host names, sleeping keys, and the deletion of a key.
 
-use crate::client::Client;
+use crate::client::{Client, key_query};
 use crate::error::ClientError;
 use crate::listing::KeyFilter;
 use crate::transport::Call;
@@ -22,8 +22,7 @@ impl Client {
 
     /// Gets a key's variables. Only an administrator gets their values.
     pub async fn key_env(&self, name: &str, namespace: &str) -> Result<KeyEnv, ClientError> {
-        let query = vec![("name", name.to_owned()), ("namespace", namespace.to_owned())];
-        self.run(&Call { query, ..self.get(["ctrl", "key", "env"]) }).await?.json()
+        self.fetch(["ctrl", "key", "env"], key_query(name, namespace)).await
     }
 
     /// Gives a key a host name, or changes one that it has. Returns whether anything changed.
@@ -54,13 +53,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<KnownKey, ClientError>> + Send + use<> {
-        let KeyFilter { namespace, prefix, page_rows } = filter;
-        self.listing(
-            &["ctrl", "keys", "all"],
-            "keys",
-            vec![("namespace", namespace), ("prefix", prefix)],
-            page_rows,
-        )
+        self.listing(&["ctrl", "keys", "all"], "keys", filter.fields(), filter.page_rows)
     }
 
     /// Kills the key's backend, revokes its URLs, and deletes its files, alarm, variables and host names.

@@ -5,7 +5,6 @@ use futures::{Stream, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use std::collections::HashMap;
-use std::future::Future;
 
 /// A filter for listing keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,6 +15,12 @@ pub struct KeyFilter {
     pub prefix: Option<String>,
     /// The page size. Defaults to the service's maximum for a stream, and to its default for a single page.
     pub page_rows: Option<usize>,
+}
+
+impl KeyFilter {
+    pub(crate) fn fields(&self) -> Vec<(&'static str, Option<String>)> {
+        vec![("namespace", self.namespace.clone()), ("prefix", self.prefix.clone())]
+    }
 }
 
 /// A filter for listing backends. Start from the default, which lists all, and set its fields.

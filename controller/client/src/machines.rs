@@ -54,11 +54,7 @@ impl Client {
 
     /// Revokes the key URLs of removed machines with this name. Returns whether there were such machines.
     pub async fn revoke_key_urls_of_machine(&self, name: &str) -> Result<bool, ClientError> {
-        Ok(self
-            .run(&self.delete(["ctrl", "machines", name, "key-urls"]))
-            .await?
-            .json::<DrainResult>()?
-            .updated)
+        self.update(self.delete(["ctrl", "machines", name, "key-urls"])).await
     }
 
     #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! The parameters of a key watch.
 
+use crate::listing;
 use holdfast_api::watch::KeyPosition;
 
 /// Selects the key events to watch. The default is all events from now on.
@@ -55,6 +56,6 @@ impl KeyWatch {
             ("from", self.from.map(|from| from.to_string())),
             ("renewals", self.renewals.then(|| "true".to_owned())),
         ];
-        fields.into_iter().filter_map(|(name, value)| value.map(|value| (name, value))).collect()
+        listing::query(fields, None, None)
     }
 }
