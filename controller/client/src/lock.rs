@@ -52,8 +52,11 @@ struct Unsettled {
 }
 
 impl Unsettled {
-    fn withdrawal(&mut self) -> Option<impl Future<Output = ()> + use<>> {
-        let (claim, token) = (self.claim.take()?, self.token);
+    /// Frees the key in a spawned task, which outlives the caller's future.
+    fn withdraw(&mut self) -> Option<JoinHandle<()>> {
+        let runtime = Handle::try_current().ok()?;
+        let claim = self.claim.take()?;
+        let token = self.token;
         let client = self
             .client
             .with_options(RequestOptions { all_unreachable_ms: 0, ..self.client.options().clone() });
@@ -67,15 +70,10 @@ impl Unsettled {
                 None => client.run(&client.post(["ctrl", "key", "withdraw"], &claim)?).await.map(drop),
             }
         };
-        Some(async move {
+        Some(runtime.spawn(async move {
             let _ = timeout(Duration::from_millis(WITHDRAW_MS), withdrawal).await;
             drop(running);
-        })
-    }
-
-    /// Frees the key in a spawned task, which outlives the caller's future.
-    fn withdraw(&mut self) -> Option<JoinHandle<()>> {
-        Some(Handle::try_current().ok()?.spawn(self.withdrawal()?))
+        }))
     }
 }
 

@@ -378,8 +378,8 @@ impl Transport {
             let decision =
                 plan.decide(&url, attempt.outcome(), &self.members.list(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
-            match (decision, attempt) {
-                (Decision::Retry { url: next, delay_ms }, attempt) => {
+            match decision {
+                Decision::Retry { url: next, delay_ms } => {
                     tracing::debug!(
                         at = %url, %next, delay_ms, path = %call.path.join("/"), why = %attempt.detail(),
                         "sending the request again"
@@ -390,23 +390,17 @@ impl Transport {
                     causes.insert(url, attempt.detail());
                     url = next;
                 }
-                (Decision::OutcomeUnknown, attempt) => {
+                Decision::OutcomeUnknown => {
                     return Err(ClientError::OutcomeUnknown {
                         detail: format!("{url}: {}", attempt.detail()),
                     });
                 }
-                (Decision::Unreachable, attempt) => {
+                Decision::Unreachable => {
                     causes.insert(url, attempt.detail());
                     let causes: Vec<_> = causes.iter().map(|(url, why)| format!("{url}: {why}")).collect();
                     return Err(ClientError::Unreachable { detail: causes.join("; ") });
                 }
-                (Decision::Done, Attempt::Answered(reply)) => return Ok(reply),
-                (Decision::Done, Attempt::Refused(error, status, _)) => {
-                    return Err(ClientError::Refused(error, status));
-                }
-                (Decision::Done, attempt) => {
-                    return Err(ClientError::BadResponse { url, detail: attempt.detail() });
-                }
+                Decision::Done => return attempt.into_result(call, &url),
             }
         }
     }
@@ -661,7 +655,8 @@ impl Transport {
 
     /// Lets later calls send the access token of the controller at `from` to the members that it has listed.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
-        self.members.list().follow(from, &member_urls(info));
+        let urls: Vec<String> = info.members.iter().filter_map(|member| member.url.clone()).collect();
+        self.members.list().follow(from, &urls);
     }
 
     fn request(&self, call: &Call, cluster: &ClusterRef, url: &str) -> Result<reqwest::Request, String> {
@@ -744,10 +739,6 @@ async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
         body.extend_from_slice(&chunk);
     }
     Ok(body.freeze())
-}
-
-fn member_urls(info: &ClusterInfo) -> Vec<String> {
-    info.members.iter().filter_map(|member| member.url.clone()).collect()
 }
 
 fn header(response: &Response, name: &str) -> Option<String> {
