@@ -4,16 +4,8 @@ use std::collections::VecDeque;
 
 /// Longest line, and longest data of one event, in bytes.
 const EVENT_BYTES_MAX: usize = 64 * 1024;
-/// Longest id, in bytes. Every later event gets a copy of it.
+/// Longest id, in bytes. It is copied at the end of every later event.
 const ID_BYTES_MAX: usize = 256;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Event {
-    /// The latest id that the stream has given.
-    pub(crate) id: Option<String>,
-    /// The data lines, joined by newlines.
-    pub(crate) data: String,
-}
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum SseError {
@@ -33,7 +25,8 @@ pub(crate) struct Parser {
     after_cr: bool,
     id: Option<String>,
     data: Option<String>,
-    ready: VecDeque<Event>,
+    /// The data of each complete event, with its lines joined by newlines.
+    ready: VecDeque<String>,
     /// The event id as of the last block that a blank line has ended, even one without data.
     complete_id: Option<String>,
 }
@@ -53,7 +46,8 @@ impl Parser {
         Ok(())
     }
 
-    pub(crate) fn next(&mut self) -> Option<Event> {
+    /// Returns the data of the next complete event.
+    pub(crate) fn next(&mut self) -> Option<String> {
         self.ready.pop_front()
     }
 
@@ -66,9 +60,7 @@ impl Parser {
         let line = String::from_utf8(std::mem::take(&mut self.line)).map_err(|_| SseError::NotUtf8)?;
         if line.is_empty() {
             self.complete_id.clone_from(&self.id);
-            if let Some(data) = self.data.take() {
-                self.ready.push_back(Event { id: self.id.clone(), data });
-            }
+            self.ready.extend(self.data.take());
             return Ok(());
         }
         let (field, value) = line.split_once(':').unwrap_or((&line, ""));
@@ -95,19 +87,20 @@ impl Parser {
 mod tests {
     use super::*;
 
-    fn events(chunks: &[&str]) -> Vec<(Option<String>, String)> {
+    /// Returns the events' data, and the last id.
+    fn events(chunks: &[&str]) -> (Vec<String>, Option<String>) {
         let mut parser = Parser::default();
         for chunk in chunks {
             parser.push(chunk.as_bytes()).unwrap();
         }
-        std::iter::from_fn(|| parser.next()).map(|e| (e.id, e.data)).collect()
+        let data = std::iter::from_fn(|| parser.next()).collect();
+        (data, parser.last_id().map(str::to_owned))
     }
 
     #[test]
     fn events_are_complete_however_the_bytes_are_split() {
         let text = ": hello\r\n\r\nid: ready\r\nevent: x\r\ndata: {\"a\":\r\ndata: 1}\r\n\r\ndata:two\n\n";
-        let expected =
-            vec![(Some("ready".into()), "{\"a\":\n1}".into()), (Some("ready".into()), "two".to_owned())];
+        let expected = (vec!["{\"a\":\n1}".to_owned(), "two".to_owned()], Some("ready".to_owned()));
         assert_eq!(events(&[text]), expected);
         let single: Vec<String> = text.chars().map(String::from).collect();
         assert_eq!(events(&single.iter().map(String::as_str).collect::<Vec<_>>()), expected);
@@ -115,7 +108,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_event_is_dropped_and_a_cr_ends_a_line() {
-        assert_eq!(events(&["data: a\r\rdata: b\n"]), [(None, "a".to_owned())]);
+        assert_eq!(events(&["data: a\r\rdata: b\n"]), (vec!["a".to_owned()], None));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
-use crate::sse::{Event, Parser};
+use crate::sse::Parser;
 use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt};
 use crate::watch::KeyWatch;
 use futures::future::join_all;
@@ -55,8 +55,8 @@ impl Events {
         Ok(Self { url, response, cluster, parser: Parser::default(), contact: LastContact::default() })
     }
 
-    /// Returns the next event, or `None` once the connection has ended or must be replaced.
-    async fn next(&mut self, client: &Client) -> Result<Option<Event>, ClientError> {
+    /// Returns the next event's data, or `None` once the connection has ended or must be replaced.
+    async fn next(&mut self, client: &Client) -> Result<Option<String>, ClientError> {
         loop {
             if let Some(event) = self.parser.next() {
                 return Ok(Some(event));
@@ -87,8 +87,8 @@ impl Events {
         }
     }
 
-    fn read<T: DeserializeOwned>(&self, event: &Event) -> Result<T, ClientError> {
-        serde_json::from_str(&event.data).map_err(|error| self.bad(&error))
+    fn read<T: DeserializeOwned>(&self, data: &str) -> Result<T, ClientError> {
+        serde_json::from_str(data).map_err(|error| self.bad(&error))
     }
 
     fn bad(&self, error: &dyn std::error::Error) -> ClientError {
