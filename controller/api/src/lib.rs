@@ -54,8 +54,6 @@ pub mod watch;
 pub mod whole_numbers;
 
 pub use error::{ApiError, ApiErrorKind};
-#[doc(hidden)]
-pub use holdfast_types::builders;
 pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
