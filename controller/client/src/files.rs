@@ -1,4 +1,4 @@
-//! Client methods for the saved files of keys, and for the stores that hold them.
+//! Client methods for the saved files of keys, the stores that hold them, and their backups.
 
 use crate::client::{Client, key_query, loss_query};
 use crate::error::ClientError;
@@ -10,6 +10,7 @@ use holdfast_api::files::{
     CopyFiles, FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores,
     Save, TakeOver,
 };
+use holdfast_api::files_backups::{BackupList, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{FilesStatus, KeyHead, MoveFiles, MovedFiles, TakeOverPlan};
 use serde::de::DeserializeOwned;
 
@@ -29,8 +30,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<FilesInfo, ClientError>> + Send + use<> {
-        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
-        self.listing(&["ctrl", "files"], "files", fields, filter.page_rows)
+        self.listing(&["ctrl", "files"], "files", filter.fields(), filter.page_rows)
     }
 
     /// Gets the saves that can be restored, newest first. It needs a connected drone of the key's store.
@@ -145,6 +145,16 @@ impl Client {
             call.query.push(("code", "true".to_owned()));
         }
         self.ask_store(call).await
+    }
+
+    /// Gets the age and the result of the backups to each target.
+    pub async fn backups(&self) -> Result<Vec<BackupStatus>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "files", "backups"])).await?.json::<BackupList>()?.backups)
+    }
+
+    /// Reports a backup's start, result or removal to the cluster. Returns whether anything changed.
+    pub async fn report_backup(&self, report: &BackupReport) -> Result<bool, ClientError> {
+        self.update(self.post(["ctrl", "files", "backups"], report)?).await
     }
 
     pub(crate) async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {

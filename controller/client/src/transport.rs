@@ -4,10 +4,10 @@ use crate::batch_queue::BatchQueues;
 use crate::connections::{Connections, Patience};
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
-use crate::targets;
 use crate::token_file::TokenFile;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
+use holdfast_api::address::advertised_url;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::{
     CLAIM_HEADER, CLUSTER_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MANAGED_HEADER,
@@ -15,8 +15,8 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
-use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
-use holdfast_resolver::http::awaits_first_lookup;
+use holdfast_members::{ClusterRef, HEALTHY_MS, Members, URLS_MAX};
+use holdfast_resolver::http::{awaits_first_lookup, root_cause};
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -254,10 +254,15 @@ impl Transport {
         tls: &ClientTls,
         token_file: Option<TokenFile>,
     ) -> Result<Self, ClientError> {
-        let members = targets::given(urls)?;
+        let members = Members::new(urls);
+        let count = members.order().len();
+        if !(1..=URLS_MAX).contains(&count) {
+            let problem = format!("must be given 1 to {URLS_MAX} times, got {count}");
+            return Err(FieldError::new("controller URL", problem).into());
+        }
         Ok(Self {
             connections: Connections::new(tls)
-                .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?,
+                .map_err(|error| ClientError::Unreachable { detail: root_cause(&error) })?,
             members,
             token_file,
             probing: Mutex::default(),
@@ -373,8 +378,8 @@ impl Transport {
             let decision =
                 plan.decide(&url, attempt.outcome(), &self.members.list(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
-            match (decision, attempt) {
-                (Decision::Retry { url: next, delay_ms }, attempt) => {
+            match decision {
+                Decision::Retry { url: next, delay_ms } => {
                     tracing::debug!(
                         at = %url, %next, delay_ms, path = %call.path.join("/"), why = %attempt.detail(),
                         "sending the request again"
@@ -385,23 +390,17 @@ impl Transport {
                     causes.insert(url, attempt.detail());
                     url = next;
                 }
-                (Decision::OutcomeUnknown, attempt) => {
+                Decision::OutcomeUnknown => {
                     return Err(ClientError::OutcomeUnknown {
                         detail: format!("{url}: {}", attempt.detail()),
                     });
                 }
-                (Decision::Unreachable, attempt) => {
+                Decision::Unreachable => {
                     causes.insert(url, attempt.detail());
                     let causes: Vec<_> = causes.iter().map(|(url, why)| format!("{url}: {why}")).collect();
                     return Err(ClientError::Unreachable { detail: causes.join("; ") });
                 }
-                (Decision::Done, Attempt::Answered(reply)) => return Ok(reply),
-                (Decision::Done, Attempt::Refused(error, status, _)) => {
-                    return Err(ClientError::Refused(error, status));
-                }
-                (Decision::Done, attempt) => {
-                    return Err(ClientError::BadResponse { url, detail: attempt.detail() });
-                }
+                Decision::Done => return attempt.into_result(call, &url),
             }
         }
     }
@@ -422,10 +421,11 @@ impl Transport {
         }
     }
 
-    /// Sends `call` once, to `url`, whichever cluster responds there.
+    /// Sends `call` once, to a `url` that the user has given, whichever cluster responds there.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
+        let url = advertised_url("controller URL", url)?;
         let call = Call { destination: Destination::Any, ..call.clone() };
-        self.attempt(&call, url, self.connections.patience()).await.0.into_result(&call, url)
+        self.attempt(&call, &url, self.connections.patience()).await.0.into_result(&call, &url)
     }
 
     /// Sends `call` once to `url`, and records the result for the choice of later controllers.
@@ -626,9 +626,9 @@ impl Transport {
                     if error.is_timeout() {
                         self.connections.record_connect_timeout(patience);
                     }
-                    return Attempt::NotConnected(with_causes(&error));
+                    return Attempt::NotConnected(root_cause(&error));
                 }
-                Err(error) => return Attempt::Lost(with_causes(&error)),
+                Err(error) => return Attempt::Lost(root_cause(&error)),
             };
             self.connections.record_response(sent_at.elapsed());
             if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
@@ -655,7 +655,8 @@ impl Transport {
 
     /// Lets later calls send the access token of the controller at `from` to the members that it has listed.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
-        self.members.list().follow(from, &member_urls(info));
+        let urls: Vec<String> = info.members.iter().filter_map(|member| member.url.clone()).collect();
+        self.members.list().follow(from, &urls);
     }
 
     fn request(&self, call: &Call, cluster: &ClusterRef, url: &str) -> Result<reqwest::Request, String> {
@@ -689,7 +690,7 @@ impl Transport {
                 request = request.header(name, value.as_bytes());
             }
         }
-        request.build().map_err(|error| with_causes(&error))
+        request.build().map_err(|error| root_cause(&error))
     }
 }
 
@@ -731,17 +732,13 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
     let mut body = BytesMut::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(with_causes(&error)))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(root_cause(&error)))? {
         if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
             return Err(Attempt::Garbled(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }
         body.extend_from_slice(&chunk);
     }
     Ok(body.freeze())
-}
-
-fn member_urls(info: &ClusterInfo) -> Vec<String> {
-    info.members.iter().filter_map(|member| member.url.clone()).collect()
 }
 
 fn header(response: &Response, name: &str) -> Option<String> {
@@ -757,14 +754,15 @@ fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body.get(..EXCERPT_BYTES_MAX).unwrap_or(body)).into_owned()
 }
 
-/// Returns the innermost cause, such as "connection refused". The outer errors only repeat the URL.
-pub(crate) fn with_causes(error: &reqwest::Error) -> String {
-    if let Some(problem) = holdfast_tls::explain(error) {
-        return problem;
+#[cfg(test)]
+mod tests {
+    use crate::{Client, ClientError, URLS_MAX};
+
+    #[test]
+    fn none_or_too_many_urls_are_refused() {
+        for count in [0, URLS_MAX + 1] {
+            let urls = (1..=count).map(|port| format!("h:{port}")).collect();
+            assert!(matches!(Client::new(urls), Err(ClientError::BadUrl(_))));
+        }
     }
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
 }

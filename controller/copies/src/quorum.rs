@@ -1,6 +1,6 @@
 //! The store as a whole: writes and listings need a majority of the voters' replicas, and reads need one.
 
-use crate::error::{FULL, NO_INODES, ReplicaError, Result, reasons};
+use crate::error::{FULL, FilesResult, NO_INODES, ReplicaError, Result, reasons};
 use crate::local::{LocalReplica, handle};
 use crate::peers::{Peers, Replied, Window};
 use crate::raft::key_of;
@@ -97,9 +97,8 @@ impl Quorum {
                 (member, pending.await)
             }
         };
-        let silent = ReplicaError::Unreachable("it does not respond".into());
         let mut errors: BTreeMap<u64, ReplicaError> =
-            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+            voters.sets.iter().flatten().map(|it| (*it, ReplicaError::silent())).collect();
         let mut pending: FuturesUnordered<_> =
             errors.keys().map(|member| send(*member, Duration::ZERO)).collect();
         let mut replicas = Vec::new();
@@ -234,9 +233,8 @@ impl Quorum {
         let is_majority = |members: &[u64]| {
             voters.sets.iter().all(|set| 2 * set.iter().filter(|it| members.contains(it)).count() > set.len())
         };
-        let silent = ReplicaError::Unreachable("it does not respond".into());
         let mut errors: BTreeMap<u64, ReplicaError> =
-            voters.sets.iter().flatten().map(|it| (*it, silent.clone())).collect();
+            voters.sets.iter().flatten().map(|it| (*it, ReplicaError::silent())).collect();
         let request = Request::List { folder };
         let send = |&member: &u64| {
             self.request(member, request.clone(), Bytes::new()).map(move |reply| (member, reply))
@@ -298,8 +296,6 @@ fn verdict(mut errors: BTreeMap<u64, ReplicaError>) -> ReplicaError {
         () => ReplicaError::Failed(text),
     }
 }
-
-type FilesResult<T> = std::result::Result<T, FilesError>;
 
 #[async_trait]
 impl Objects for Quorum {

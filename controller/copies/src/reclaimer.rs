@@ -8,7 +8,6 @@ use crate::completer::Completer;
 use crate::contents::FolderUsage;
 use crate::disk::Space;
 use crate::error::{ReplicaError, Result};
-use crate::identify::identify;
 use crate::raft::key_of;
 use crate::wire::SizeClass::Small;
 use holdfast_files::{Completed, ObjectName};
@@ -131,7 +130,7 @@ impl Reclaimer {
     async fn anchored(&self, path: &Arc<str>) -> Result<Option<AnchoredKey>> {
         let completer = &self.completer;
         let path = path.clone();
-        let found = completer.own.on_disk(Small, move |_, disk| identify(disk, &path)).await?;
+        let found = completer.own.on_disk(Small, move |_, disk| disk.identify(&path)).await?;
         let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
         let required = completer.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
         // Fall back to an earlier save, since a replica with a full disk cannot fetch the key's latest yet.
@@ -164,9 +163,7 @@ impl Reclaimer {
         let spared = [history, &completer.raft.protected_saves(key)?, &collecting.being_read].concat();
         let garbage = completer.key_store(key).garbage(anchor.save.id, &spared, u64::MAX, 0).await?;
         let collected = delete_objects(&completer.own, key, garbage.objects).await;
-        if collecting.was_stopped() {
-            return Err(ReplicaError::Busy("one of its saves is being read".into()));
-        }
+        collecting.check_not_stopped()?;
         collected?;
         Ok(collecting.being_read.iter().copied().filter(|save| !history.contains(save)).collect())
     }

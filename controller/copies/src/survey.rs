@@ -29,7 +29,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the voters that is not requested again within this time starts its wait over.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
-pub(crate) type Reports = BTreeMap<u64, std::result::Result<Report, String>>;
+pub(crate) type Reports = BTreeMap<u64, Result<Report, String>>;
 
 /// A requested change of the voters that is waiting for the replicas.
 struct Wait {
@@ -92,8 +92,7 @@ impl Survey {
     async fn broadcast(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
         let send = async |member| {
             let reply = timeout(limit, self.quorum.request(member, request.clone(), Bytes::new())).await;
-            let reply =
-                reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
+            let reply = reply.unwrap_or_else(|_| Err(ReplicaError::silent()));
             (member, reply.map(|(reply, _)| reply))
         };
         Ok(join_all(self.quorum.peers.raft.members()?.into_iter().map(send)).await.into_iter().collect())
@@ -212,7 +211,7 @@ impl Survey {
         let none = Reports::new();
         let reports =
             reports.as_ref().filter(|(at, _)| at.elapsed() < REPORT_AGE_MAX).map_or(&none, |it| &it.1);
-        let complete = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+        let complete = |(&member, report): (&u64, &Result<Report, String>)| {
             let report = report.as_ref().ok()?;
             Some((ReplicaId { member, directory: report.directory? }, report.progress.complete))
         };
@@ -248,7 +247,7 @@ pub fn shortfall(copy: &CopyStatus) -> String {
 }
 
 fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
-    let copy = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+    let copy = |(&member, report): (&u64, &Result<Report, String>)| {
         let voter = voters.contains(member);
         let report = match report {
             Ok(report) => report,
