@@ -15,14 +15,16 @@
 //! backend loses the [`capabilities`] with which it could undo the mounts, or bypass them through its init,
 //! which has the host's mounts. The guard also accepts no connection from the backend's PID namespace.
 
-use crate::capabilities;
 use crate::start_error::SetupStage;
+use crate::{Arm, capabilities};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
+use nix::mount::MsFlags;
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
 use std::ffi::{CStr, CString};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
@@ -31,10 +33,6 @@ use std::process::{Command, ExitStatus, Stdio};
 /// The options of the tmpfs that hides a directory. It only has to hold the backend's mount points.
 const HIDING_OPTIONS: &CStr = c"size=64k,nr_inodes=1024,mode=0755";
 const HIDING_FLAGS: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-/// Flags for `open_tree(2)`: clone the mount at a descriptor, and close on exec.
-const OPEN_TREE_FLAGS: libc::c_uint = 1 | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as libc::c_uint;
-/// Flag for `move_mount(2)`: the source is the descriptor itself.
-const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 
 #[derive(Debug)]
 pub(super) struct Isolation {
@@ -77,20 +75,17 @@ impl VisibleDir {
 
     /// Clones the directory's mount. Follows no link: since the drone checked the path, another backend may
     /// have replaced a component by a link to anywhere.
-    fn detach(&self) -> io::Result<libc::c_long> {
+    fn detach(&self) -> io::Result<(&Self, OwnedFd)> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let mut directory = open(self.hidden.as_c_str(), flags, Mode::empty())?;
         for name in &self.names {
             directory = openat(&directory, name.as_c_str(), flags | OFlag::O_NOFOLLOW, Mode::empty())?;
         }
-        // SAFETY: the descriptor is open, and the C string is valid.
-        check(unsafe {
-            libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), c"".as_ptr(), OPEN_TREE_FLAGS)
-        })
+        Ok((self, open_tree(directory, c"", 0)?))
     }
 
     /// Mounts `tree`, the clone from [`Self::detach`], at this directory's path. Hide the original first.
-    fn attach(&self, tree: libc::c_long) -> io::Result<()> {
+    fn attach(&self, tree: OwnedFd) -> io::Result<()> {
         let mut target = c"";
         for path in &self.paths {
             match nix::unistd::mkdir(path.as_c_str(), Mode::from_bits_truncate(0o755)) {
@@ -98,50 +93,33 @@ impl VisibleDir {
                 Err(e) => return Err(e.into()),
             }
         }
-        // SAFETY: the descriptor is open, and the C strings are valid.
-        check(unsafe {
-            let empty = c"".as_ptr();
-            let target = target.as_ptr();
-            libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, target, MOVE_MOUNT_F_EMPTY_PATH)
-        })
-        .map(drop)
+        Ok(move_mount(tree, target)?)
     }
 }
 
 impl Isolation {
-    /// Hides `data_dir` except for `work`, and `base` except for `mount`. `base` must not contain `data_dir`.
-    /// `files` is below `data_dir` and replaces `mount`. A `socket_dir` below `data_dir` is shown read-only.
-    pub(super) fn new(
-        data_dir: &Path,
-        work: &Path,
-        base: Option<&Path>,
-        mount: Option<&Path>,
-        files: Option<&Path>,
-        socket_dir: Option<&Path>,
-    ) -> io::Result<Self> {
+    /// Hides `data_dir` except for `work`, and [`Arm::mount_base`], which must not contain `data_dir`. The
+    /// other directories that `arm` names stay visible.
+    pub(super) fn new(data_dir: &Path, work: &Path, arm: &Arm) -> io::Result<Self> {
+        let [base, mount, files, socket_dir] =
+            [&arm.mount_base, &arm.mount, &arm.files, &arm.socket_dir].map(Option::as_deref);
         let own = files.map(|files| (data_dir, files)).or(base.zip(mount));
         let socket_dir = socket_dir.filter(|dir| dir.starts_with(data_dir));
+        let show_code = |(code, at): (&Path, &Path)| -> io::Result<VisibleDir> {
+            Ok(VisibleDir { paths: paths_to(at)?, ..VisibleDir::new(data_dir, code)? })
+        };
+        let show_files = |(files, at): (&Path, &Path)| -> io::Result<VisibleDir> {
+            Ok(VisibleDir { paths: vec![text(at)?], ..VisibleDir::new(data_dir, files)? })
+        };
         Ok(Self {
             data_dir: text(data_dir)?,
             work: VisibleDir::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
             mount: own.map(|(hidden, own)| VisibleDir::new(hidden, own)).transpose()?,
             socket_dir: socket_dir.map(|dir| VisibleDir::new(data_dir, dir)).transpose()?,
-            files_again: None,
-            code: None,
+            code: arm.code_mount().map(show_code).transpose()?,
+            files_again: files.zip(arm.files_at.as_deref()).map(show_files).transpose()?,
         })
-    }
-
-    /// Adds a second mount of `files`, which is below `data_dir`, at the path `at`.
-    pub(super) fn with_files_at(self, data_dir: &Path, files: &Path, at: &Path) -> io::Result<Self> {
-        let shown = VisibleDir { paths: vec![text(at)?], ..VisibleDir::new(data_dir, files)? };
-        Ok(Self { files_again: Some(shown), ..self })
-    }
-
-    /// Adds a read-only mount of `code`, which is below `data_dir`, at the path `at`.
-    pub(super) fn with_code(self, data_dir: &Path, code: &Path, at: &Path) -> io::Result<Self> {
-        let shown = VisibleDir { paths: paths_to(at)?, ..VisibleDir::new(data_dir, code)? };
-        Ok(Self { code: Some(shown), ..self })
     }
 
     /// Sets up the backend's mounts in a new namespace, and drops the right to undo them. Async-signal-safe.
@@ -160,14 +138,7 @@ impl Isolation {
         SetupStage::MountBase.mark(base.map(hide).transpose())?;
         // Clear the umask, so that any user can traverse the new directories.
         let mask = umask(Mode::empty());
-        self.work.attach(work)?;
-        let others = [
-            self.mount.as_ref().zip(own_mount),
-            self.socket_dir.as_ref().zip(socket_dir),
-            self.files_again.as_ref().zip(files_again),
-            self.code.as_ref().zip(code),
-        ];
-        for (shown, tree) in others.into_iter().flatten() {
+        for (shown, tree) in [Some(work), own_mount, socket_dir, files_again, code].into_iter().flatten() {
             shown.attach(tree)?;
         }
         umask(mask);
@@ -177,14 +148,9 @@ impl Isolation {
         }
         let socket_path =
             self.socket_dir.as_ref().and_then(|shown| shown.paths.last()).map(CString::as_c_str);
+        let flags = libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY | HIDING_FLAGS;
         for read_only in base.into_iter().chain(socket_path).chain([self.data_dir.as_c_str()]) {
-            mount(
-                None,
-                read_only,
-                None,
-                libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY | HIDING_FLAGS,
-                None,
-            )?;
+            mount(None, read_only, None, flags, None)?;
         }
         // Leave the drone's working directory: it may be hidden, and `/proc/self/cwd` would expose it.
         change_dir(c"/")?;
@@ -194,8 +160,7 @@ impl Isolation {
 
 /// Moves this process into a new mount namespace whose changes do not propagate to the host.
 pub(super) fn unshare_mounts() -> io::Result<()> {
-    // SAFETY: `unshare` takes only flags.
-    check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())?;
+    unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None, c"/", None, libc::MS_REC | libc::MS_SLAVE, None)
 }
 
@@ -212,25 +177,20 @@ pub(super) fn mount_own_proc() {
 
 /// Gives the command of `holdfast run` its own `/proc`. Its other mounts still propagate.
 pub(super) fn replace_proc() -> io::Result<()> {
-    // SAFETY: `unshare` takes only flags.
-    check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())
-        .and_then(|_| mount(None, c"/proc", None, libc::MS_REC | libc::MS_PRIVATE, None))
-        .and_then(|()| mount_proc())
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(None, c"/proc", None, libc::MS_REC | libc::MS_PRIVATE, None)?;
+    mount_proc()
 }
 
 /// Gives this process a host name of its own. Async-signal-safe.
 pub(super) fn set_host_name(name: &str) -> io::Result<()> {
-    // SAFETY: `unshare` takes only flags, and `name` is valid for its length.
-    unsafe {
-        check(libc::unshare(libc::CLONE_NEWUTS).into())?;
-        check(libc::sethostname(name.as_ptr().cast(), name.len()).into()).map(drop)
-    }
+    unshare(CloneFlags::CLONE_NEWUTS)?;
+    Ok(nix::unistd::sethostname(name)?)
 }
 
 /// Changes the working directory. Async-signal-safe.
 pub(super) fn change_dir(path: &CStr) -> io::Result<()> {
-    // SAFETY: `path` is a valid C string.
-    check(unsafe { libc::chdir(path.as_ptr()) }.into()).map(drop)
+    Ok(nix::unistd::chdir(path)?)
 }
 
 pub(super) fn mount(
@@ -240,25 +200,36 @@ pub(super) fn mount(
     flags: libc::c_ulong,
     options: Option<&CStr>,
 ) -> io::Result<()> {
-    let pointer = |text: Option<&CStr>| text.map_or(std::ptr::null(), CStr::as_ptr);
-    // SAFETY: each pointer is a valid C string or null.
-    let rc = unsafe {
-        libc::mount(pointer(source), target.as_ptr(), pointer(kind), flags, pointer(options).cast())
-    };
-    check(rc.into()).map(drop)
+    Ok(nix::mount::mount(source, target, kind, MsFlags::from_bits_retain(flags), options)?)
 }
 
-fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
-    if rc < 0 { Err(Errno::last().into()) } else { Ok(rc) }
+/// Returns a detached clone of the mount at `path` in `dir`, or at `dir` if `path` is empty.
+pub(super) fn open_tree(dir: impl AsFd, path: &CStr, flags: libc::c_int) -> nix::Result<OwnedFd> {
+    let flags = libc::OPEN_TREE_CLONE | (flags | libc::O_CLOEXEC | libc::AT_EMPTY_PATH).cast_unsigned();
+    // SAFETY: the descriptor is open, and the C string is valid.
+    let fd = unsafe { libc::syscall(libc::SYS_open_tree, dir.as_fd().as_raw_fd(), path.as_ptr(), flags) };
+    let fd = Errno::result(fd)? as RawFd;
+    // SAFETY: the descriptor is new, and no one else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Mounts `tree`, a clone from [`open_tree`], on `target`.
+pub(super) fn move_mount(tree: OwnedFd, target: &CStr) -> nix::Result<()> {
+    let fd = tree.as_raw_fd();
+    let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;
+    // SAFETY: the descriptor is open, and the C strings are valid.
+    let moved = unsafe {
+        libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, target.as_ptr(), flags)
+    };
+    Errno::result(moved).map(drop)
 }
 
 /// Tests in a child process whether `data_dir` can be hidden from backends. `shown` is any directory below
 /// it. Writes nothing, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
-    let isolation = Isolation::new(data_dir, shown, None, None, None, None)?;
+    let isolation = Isolation::new(data_dir, shown, &Arm::default())?;
     try_in_child(move || {
-        // SAFETY: `unshare` takes only flags.
-        check(unsafe { libc::unshare(libc::CLONE_NEWPID) }.into())?;
+        unshare(CloneFlags::CLONE_NEWPID)?;
         isolation.enter()
     })
     .map(drop)

@@ -39,16 +39,7 @@ fn isolation(arm: &Arm) -> io::Result<Option<Isolation>> {
     let Some(hidden) = &arm.hide else { return Ok(None) };
     let work =
         arm.work().ok_or_else(|| io::Error::other("a directory is to be hidden, and there is no log"))?;
-    let [base, mount, files, socket_dir] =
-        [&arm.mount_base, &arm.mount, &arm.files, &arm.socket_dir].map(Option::as_deref);
-    let mut isolation = Isolation::new(hidden, &work, base, mount, files, socket_dir)?;
-    if let Some((code, at)) = arm.code_mount() {
-        isolation = isolation.with_code(hidden, code, at)?;
-    }
-    match files.zip(arm.files_at.as_deref()) {
-        Some((files, at)) => isolation.with_files_at(hidden, files, at).map(Some),
-        None => Ok(Some(isolation)),
-    }
+    Isolation::new(hidden, &work, arm).map(Some)
 }
 
 fn sandbox(

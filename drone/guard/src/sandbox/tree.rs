@@ -1,21 +1,20 @@
-//! Wrappers for `open_tree`, `move_mount` and `mount_setattr`.
+//! Clones trees of mounts, restricts them, and mounts them in a sandbox.
 
 use super::Context;
+use crate::isolation::{move_mount, open_tree};
 use nix::NixPath;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, openat};
 use nix::sys::stat::{Mode, fstat};
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
 /// The kernel's `MOUNT_ATTR_*` flags.
 pub(super) const READ_ONLY: u64 = 1;
 pub(super) const NO_SETUID: u64 = 2;
 pub(super) const NO_DEVICES: u64 = 4;
-const OPEN_TREE_CLONE: libc::c_int = 1;
-const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 
 /// Sets attributes on a mount and all below it.
 pub(super) fn restrict(mount: impl AsFd, attributes: u64) -> io::Result<()> {
@@ -49,13 +48,7 @@ impl MountTree {
     }
 
     pub fn at(dir: impl AsFd, path: &Path) -> io::Result<Self> {
-        let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC | libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
-        // SAFETY: the descriptor is open, and the C string is valid.
-        let fd = Errno::result(path.with_nix_path(|path| unsafe {
-            libc::syscall(libc::SYS_open_tree, dir.as_fd().as_raw_fd(), path.as_ptr(), flags)
-        })?)?;
-        // SAFETY: the descriptor is new, and no one else owns it.
-        Ok(Self(unsafe { OwnedFd::from_raw_fd(fd as RawFd) }))
+        Ok(Self(path.with_nix_path(|path| open_tree(dir, path, libc::AT_RECURSIVE))??))
     }
 
     pub fn restricted(self, attributes: u64) -> io::Result<Self> {
@@ -65,13 +58,7 @@ impl MountTree {
     /// Mounts this tree on `target`. If `target` is a link, the link itself is covered.
     pub fn cover(self, target: impl AsRef<Path>) -> io::Result<()> {
         let target = target.as_ref();
-        let fd = self.0.as_raw_fd();
-        let flags = MOVE_MOUNT_F_EMPTY_PATH;
-        // SAFETY: the descriptor is open, and the C strings are valid.
-        let moved = target.with_nix_path(|to| unsafe {
-            libc::syscall(libc::SYS_move_mount, fd, c"".as_ptr(), libc::AT_FDCWD, to.as_ptr(), flags)
-        })?;
-        Errno::result(moved).context(target.display()).map(drop)
+        target.with_nix_path(|to| move_mount(self.0, to))?.context(target.display())
     }
 
     /// Like [`Self::cover`], but creates `target` and the directories above it if they are missing.
