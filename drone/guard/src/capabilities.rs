@@ -1,5 +1,6 @@
 //! Drops a backend's capabilities between fork and exec. Every function is async-signal-safe.
 
+use libc::{__user_cap_data_struct as Sets, __user_cap_header_struct as Header, _LINUX_CAPABILITY_VERSION_3};
 use nix::errno::Errno;
 use nix::sys::prctl::set_no_new_privs;
 use std::io;
@@ -28,28 +29,10 @@ pub(crate) const KEPT_IN_SANDBOX: u64 =
     CHOWN | DAC_OVERRIDE | FOWNER | FSETID | KILL | SETGID | SETUID | NET_BIND_SERVICE | SYS_CHROOT;
 pub(crate) const NONE: u64 = 0;
 
-/// The layout version of [`Header`] and [`Sets`] (`_LINUX_CAPABILITY_VERSION_3`).
-const VERSION: u32 = 0x2008_0522;
-
-/// The header struct of capget(2).
-#[repr(C)]
-struct Header {
-    version: u32,
-    pid: libc::c_int,
-}
-
-/// The data struct of capget(2), with one bit for each of 32 capabilities.
-#[repr(C)]
-#[derive(Clone, Copy, Default)]
-struct Sets {
-    effective: u32,
-    permitted: u32,
-    inheritable: u32,
-}
-
+/// Returns the capability sets of this thread, in two halves of 32 bits.
 fn current() -> io::Result<[Sets; 2]> {
-    let mut header = Header { version: VERSION, pid: 0 };
-    let mut all = [Sets::default(); 2];
+    let mut header = Header { version: _LINUX_CAPABILITY_VERSION_3, pid: 0 };
+    let mut all = [Sets { effective: 0, permitted: 0, inheritable: 0 }; 2];
     // SAFETY: `header` is valid, and `all` has the two sets that its version requires.
     Errno::result(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, all.as_mut_ptr()) })?;
     Ok(all)
@@ -62,7 +45,7 @@ fn reduce_to(kept: u64) -> io::Result<()> {
         sets.permitted &= kept;
         sets.inheritable &= kept;
     }
-    let mut header = Header { version: VERSION, pid: 0 };
+    let mut header = Header { version: _LINUX_CAPABILITY_VERSION_3, pid: 0 };
     // SAFETY: `header` is valid, and `all` has the two sets that its version requires.
     Errno::result(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, all.as_ptr()) })?;
     Ok(())

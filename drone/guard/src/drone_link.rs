@@ -20,6 +20,8 @@ use crate::{Arm, Hello, LINE_BYTES_MAX, OUTCOME_VERSION, OutcomeHead, PROTOCOL_V
 use holdfast_types::lease::EXPIRY_MS_MAX;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -347,7 +349,9 @@ impl Input {
 /// Fails unless the peer is allowed to control this guard.
 pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
     let refuse = |problem: String| Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
-    let (pid, uid) = peer_credentials(stream)?;
+    let peer = getsockopt(stream, PeerCredentials)?;
+    let pid = peer.pid();
+    let uid = peer.uid();
     if uid != 0 && uid != nix::unistd::geteuid().as_raw() {
         return refuse(format!("process {pid} runs as another user, {uid}"));
     }
@@ -365,23 +369,6 @@ pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
         ancestor = processes::one(ancestor)?.map_or(0, |process| process.parent);
     }
     Ok(())
-}
-
-/// Returns the peer's PID, in this namespace, and its user id.
-pub(crate) fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
-    let mut credentials = libc::ucred { pid: 0, uid: u32::MAX, gid: u32::MAX };
-    let mut length = size_of::<libc::ucred>() as libc::socklen_t;
-    // SAFETY: the socket is open, and `credentials` is writable for `length` bytes.
-    let rc = unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_PEERCRED,
-            (&raw mut credentials).cast(),
-            &raw mut length,
-        )
-    };
-    if rc == 0 { Ok((credentials.pid, credentials.uid)) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Reads all available bytes into `lines`. Returns false once the connection has ended.

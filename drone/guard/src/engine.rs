@@ -38,8 +38,7 @@ impl Answer {
             Ok(message) => message.message,
             Err(_) => String::from_utf8_lossy(&self.body).into_owned(),
         };
-        let end = (0..=MESSAGE_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(MESSAGE_BYTES_MAX));
         format!("{} ({})", text.trim(), self.status)
     }
 }

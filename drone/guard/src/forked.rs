@@ -3,19 +3,16 @@
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::Signal;
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{ForkResult, Pid, fork, setpgid};
+use nix::unistd::{ForkResult, Pid, dup2_stdin, dup2_stdout, fork, setpgid};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd};
 
 /// Leaves the guard's process group, so that one signal cannot stop both. Also closes the guard's stdin and
 /// stdout, so that the drone sees EOF when the guard dies.
 pub fn detach() {
     let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
-        for fd in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
-            // SAFETY: these are plain descriptor numbers, and no Rust object owns 0 or 1 across this call.
-            unsafe { libc::dup2(null.as_fd().as_raw_fd(), fd) };
-        }
+        let _ = dup2_stdin(&null);
+        let _ = dup2_stdout(&null);
     }
 }
 

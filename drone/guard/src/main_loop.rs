@@ -86,8 +86,7 @@ fn run(streams: Streams) -> io::Result<()> {
         return container::guard(arm, target, &mut input, stops);
     }
     let commands = Commands::bind(&arm);
-    let mut children = SigSet::empty();
-    children.add(Signal::SIGCHLD);
+    let children = SigSet::from(Signal::SIGCHLD);
     let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);

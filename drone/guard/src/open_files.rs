@@ -1,6 +1,7 @@
 //! The limit of open files (`RLIMIT_NOFILE`). The drone raises its own, since it needs a few descriptors per
 //! backend. Backends get the original limit, since programs that use `select` break on high numbers.
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -26,22 +27,13 @@ pub struct OpenFiles {
 
 impl OpenFiles {
     pub fn current() -> io::Result<Self> {
-        let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-        // SAFETY: `limit` is valid for writes.
-        match unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) } {
-            0 => Ok(Self { soft: limit.rlim_cur, hard: limit.rlim_max }),
-            _ => Err(io::Error::last_os_error()),
-        }
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+        Ok(Self { soft, hard })
     }
 
     /// Sets this process's limit. Async-signal-safe.
     pub fn apply(self) -> io::Result<()> {
-        let limit = libc::rlimit { rlim_cur: self.soft, rlim_max: self.hard };
-        // SAFETY: `limit` is valid for reads.
-        match unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) } {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
-        }
+        Ok(setrlimit(Resource::RLIMIT_NOFILE, self.soft, self.hard)?)
     }
 
     /// Raises the limit as far as allowed, or to [`WANTED`] with `CAP_SYS_RESOURCE`. Returns (old, new).

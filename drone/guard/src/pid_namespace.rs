@@ -13,7 +13,7 @@ use crate::watchdog;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
-use nix::sys::signal::{SigSet, Signal, kill, killpg};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
 use std::ffi::CStr;
@@ -145,10 +145,7 @@ fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
 /// Waits until the shared deadline passes or `is_done` returns true. `is_done` is called once at first, and
 /// then with each batch of signals. All signals must be blocked.
 fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo]) -> bool) -> io::Result<()> {
-    let mut awaited = SigSet::empty();
-    for signal in [Signal::SIGCHLD, Signal::SIGTERM, TERM_ALL, END_IF_ALONE] {
-        awaited.add(signal);
-    }
+    let awaited = Signal::SIGCHLD | Signal::SIGTERM | TERM_ALL | END_IF_ALONE;
     let signals = SignalFd::with_flags(&awaited, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let timer = BootTimer::new()?;
     let continued = Alarm::new(Signal::SIGCONT)?;

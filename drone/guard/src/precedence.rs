@@ -1,12 +1,13 @@
 //! Best-effort ways, without cgroups, to prioritise lease renewal and deadline enforcement over the backend.
 
+use nix::fcntl::{OFlag, open};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::stat::Mode;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork};
 use std::fs;
 use std::io::{Read, Write};
-use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::OnceLock;
 
 /// A backend's `oom_score_adj`: the OOM killer counts it as if it used another half of all memory.
@@ -16,20 +17,6 @@ pub const BACKEND_OOM_SCORE_ADJ: i64 = 500;
 const SLICE_NS: u64 = 100_000;
 const RESET_ON_FORK: u64 = 1;
 const NICE_LOWEST: i32 = 19;
-
-/// The struct of sched_setattr(2).
-#[repr(C)]
-#[derive(Default)]
-struct SchedAttr {
-    size: u32,
-    policy: u32,
-    flags: u64,
-    nice: i32,
-    priority: u32,
-    runtime: u64,
-    deadline: u64,
-    period: u64,
-}
 
 /// Returns true if this module's system calls are safe to make. A seccomp filter such as systemd's
 /// `SystemCallFilter=~@resources` would kill the caller, so a child tries them. The result is cached.
@@ -59,17 +46,18 @@ fn survives_calls() -> bool {
 }
 
 fn shorten_slice(pid: i32) {
-    reschedule(pid, |attr| attr.runtime = SLICE_NS);
+    reschedule(pid, |attr| attr.sched_runtime = SLICE_NS);
 }
 
 /// Changes the scheduling attributes of `pid`, if it has the default policy.
-fn reschedule(pid: i32, change: impl FnOnce(&mut SchedAttr)) {
-    let mut attr = SchedAttr::default();
+fn reschedule(pid: i32, change: impl FnOnce(&mut libc::sched_attr)) {
+    // SAFETY: the struct consists of integers.
+    let mut attr: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: `attr` is valid for reads and writes, and has the size that is passed.
     unsafe {
         let is_read =
-            libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attr, size_of::<SchedAttr>(), 0) == 0;
-        if is_read && attr.policy == libc::SCHED_OTHER.cast_unsigned() {
+            libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attr, size_of::<libc::sched_attr>(), 0) == 0;
+        if is_read && attr.sched_policy == libc::SCHED_OTHER.cast_unsigned() {
             change(&mut attr);
             libc::syscall(libc::SYS_sched_setattr, pid, &raw const attr, 0);
         }
@@ -94,8 +82,8 @@ pub fn outweigh_command(pid: Pid) {
     if is_allowed() {
         shorten_slice(pid.as_raw());
         reschedule(pid.as_raw(), |attr| {
-            (attr.policy, attr.priority) = (libc::SCHED_RR.cast_unsigned(), 1);
-            (attr.flags, attr.runtime) = (RESET_ON_FORK, 0);
+            (attr.sched_policy, attr.sched_priority) = (libc::SCHED_RR.cast_unsigned(), 1);
+            (attr.sched_flags, attr.sched_runtime) = (RESET_ON_FORK, 0);
         });
     }
 }
@@ -135,13 +123,10 @@ pub(crate) fn limit_tasks(tasks_max: u64) {
 
 /// Makes the OOM killer prefer this backend to the drone and the guards. Async-signal-safe.
 pub(crate) fn raise_oom_score() {
-    // SAFETY: the path is a valid C string.
-    let fd = unsafe { libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC) };
-    if fd < 0 {
+    let flags = OFlag::O_RDWR | OFlag::O_CLOEXEC;
+    let Ok(mut file) = open(c"/proc/self/oom_score_adj", flags, Mode::empty()).map(fs::File::from) else {
         return;
-    }
-    // SAFETY: the descriptor is new, and no one else owns it.
-    let mut file = fs::File::from(unsafe { OwnedFd::from_raw_fd(fd) });
+    };
     let mut text = [0u8; 8];
     let length = file.read(&mut text).unwrap_or(0);
     let inherited = str::from_utf8(&text[..length]).ok().and_then(|it| it.trim().parse().ok()).unwrap_or(0);

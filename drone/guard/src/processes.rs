@@ -246,16 +246,12 @@ pub fn is_foreign(pid: i32) -> io::Result<bool> {
 }
 
 pub fn may_signal_all() -> io::Result<bool> {
-    const CAP_KILL: u64 = 1 << 5;
-    Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & CAP_KILL != 0)
+    Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & (1 << libc::CAP_KILL) != 0)
 }
 
 /// Returns true if this process may run a backend as another user, and chown its directory.
 pub fn may_change_user() -> io::Result<bool> {
-    const CAP_CHOWN: u64 = 1;
-    const CAP_SETGID: u64 = 1 << 6;
-    const CAP_SETUID: u64 = 1 << 7;
-    let needed = CAP_CHOWN | CAP_SETGID | CAP_SETUID;
+    let needed: u64 = (1 << libc::CAP_CHOWN) | (1 << libc::CAP_SETGID) | (1 << libc::CAP_SETUID);
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & needed == needed)
 }
 

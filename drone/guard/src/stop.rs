@@ -19,13 +19,15 @@ use crate::freezer::Freezer;
 use crate::log::log_line;
 use crate::short_writes::ShortWrites;
 use crate::{Arm, line};
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::time::TimeSpec;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -71,24 +73,17 @@ impl StopSocket {
 
     /// Serves one connection. Fails only if polling or accepting fails; other errors just disconnect.
     fn serve_next(&self, freezer: &Freezer, writes: &mut ShortWrites) -> io::Result<()> {
-        let mut polled = [self.stops.as_raw_fd(), self.queries.as_raw_fd()].map(|fd| libc::pollfd {
-            fd,
-            events: libc::POLLIN,
-            revents: 0,
-        });
-        let timeout = writes.advance().map(TimeSpec::from_duration);
-        let timeout = timeout.as_ref().map_or(std::ptr::null(), |it| std::ptr::from_ref(it.as_ref()));
-        // SAFETY: `polled` is a valid array of its length, and `timeout` is valid or null.
-        if unsafe {
-            libc::ppoll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, timeout, std::ptr::null())
-        } < 0
-        {
-            let error = io::Error::last_os_error();
-            return if error.kind() == ErrorKind::Interrupted { Ok(()) } else { Err(error) };
+        let mut polled =
+            [self.stops.as_fd(), self.queries.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        match ppoll(&mut polled, writes.advance().map(TimeSpec::from_duration), None) {
+            Ok(_) => {}
+            Err(Errno::EINTR) => return Ok(()),
+            Err(e) => return Err(e.into()),
         }
-        if polled[0].revents != 0 {
+        let [has_stop, has_query] = polled.map(|it| it.any().unwrap_or(true));
+        if has_stop {
             let _ = stop_for(self.stops.accept()?.0, freezer, writes);
-        } else if polled[1].revents != 0 {
+        } else if has_query {
             let (mut drone, _) = self.queries.accept()?;
             let _ = check_peer(&drone).and_then(|()| drone.write_all(&line(freezer)?));
         }

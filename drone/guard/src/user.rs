@@ -1,9 +1,8 @@
 //! The user that a backend runs as, if not the drone's.
 
-use nix::errno::Errno;
 use nix::fcntl::AtFlags;
 use nix::sys::stat::fstat;
-use nix::unistd::{Gid, Group, Uid, User, fchownat, getgrouplist};
+use nix::unistd::{Gid, Group, Uid, User, fchownat, getgrouplist, setgid, setgroups, setuid};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::AsFd;
@@ -14,7 +13,7 @@ use std::path::Path;
 pub struct Credentials {
     uid: Uid,
     gid: Gid,
-    groups: Vec<libc::gid_t>,
+    groups: Vec<Gid>,
 }
 
 impl Credentials {
@@ -22,10 +21,7 @@ impl Credentials {
     pub fn find(text: &str) -> io::Result<Self> {
         let unknown =
             |what: &str| io::Error::other(format!("user {text}: there is no such {what} on this machine"));
-        let (user, group) = match text.split_once(':') {
-            Some((user, group)) => (user, Some(group)),
-            None => (text, None),
-        };
+        let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
         let known = match user.parse() {
             Ok(uid) => User::from_uid(Uid::from_raw(uid))?,
             Err(_) => User::from_name(user)?,
@@ -44,8 +40,8 @@ impl Credentials {
             (None, None) => Gid::from_raw(uid.as_raw()),
         };
         let groups = match known.and_then(|known| CString::new(known.name).ok()) {
-            Some(name) => getgrouplist(&name, gid)?.into_iter().map(Gid::as_raw).collect(),
-            None => vec![gid.as_raw()],
+            Some(name) => getgrouplist(&name, gid)?,
+            None => vec![gid],
         };
         Ok(Self { uid, gid, groups })
     }
@@ -71,7 +67,8 @@ impl Credentials {
     /// Makes this user the owner of `directory`, unless the user can already write to it.
     pub fn make_writable(&self, directory: impl AsFd) -> nix::Result<()> {
         let found = fstat(&directory)?;
-        let bit = if self.groups.contains(&found.st_gid) { libc::S_IWGRP } else { libc::S_IWOTH };
+        let bit =
+            if self.groups.contains(&Gid::from_raw(found.st_gid)) { libc::S_IWGRP } else { libc::S_IWOTH };
         if self.uid.is_root() || found.st_uid == self.uid.as_raw() || found.st_mode & bit != 0 {
             return Ok(());
         }
@@ -84,7 +81,8 @@ impl Credentials {
         if found.uid() == self.uid.as_raw() {
             std::os::unix::fs::chown(directory, Some(Uid::effective().as_raw()), None)?;
         }
-        let is_in_group = found.gid() == self.gid.as_raw() || self.groups.contains(&found.gid());
+        let group = Gid::from_raw(found.gid());
+        let is_in_group = group == self.gid || self.groups.contains(&group);
         let bits = if is_in_group { libc::S_IRWXG | libc::S_IRWXO } else { libc::S_IRWXO };
         if found.mode() & bits == 0 {
             return Ok(());
@@ -94,13 +92,9 @@ impl Credentials {
 
     /// Switches to this user permanently, which clears the parent-death signal. Async-signal-safe.
     pub(crate) fn enter(&self) -> io::Result<()> {
-        // SAFETY: `groups` is valid for its length, and the other arguments are integers.
-        let failed = unsafe {
-            libc::setgroups(self.groups.len(), self.groups.as_ptr()) != 0
-                || libc::setgid(self.gid.as_raw()) != 0
-                || libc::setuid(self.uid.as_raw()) != 0
-        };
-        if failed { Err(Errno::last().into()) } else { Ok(()) }
+        setgroups(&self.groups)?;
+        setgid(self.gid)?;
+        Ok(setuid(self.uid)?)
     }
 }
 

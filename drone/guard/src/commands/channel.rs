@@ -3,7 +3,8 @@
 use super::protocol::CommandReport;
 use crate::drone_link::Lines;
 use crate::line;
-use std::io::{self, ErrorKind, Write};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use std::io::{self, ErrorKind, IoSlice, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 
@@ -11,29 +12,12 @@ use std::os::unix::net::UnixStream;
 const DESCRIPTORS_MAX: usize = 3;
 const CHUNK_BYTES: usize = 2 * 1024;
 
-/// A control message of the type `SCM_RIGHTS`; see unix(7).
+/// A received control message of the type `SCM_RIGHTS`; see unix(7). nix's `recvmsg` is unsuitable: it would
+/// leak the descriptors of a truncated message.
 #[repr(C)]
 struct Rights {
     header: libc::cmsghdr,
     descriptors: [RawFd; DESCRIPTORS_MAX],
-}
-
-impl Rights {
-    fn empty() -> Self {
-        // SAFETY: the struct consists of integers.
-        unsafe { std::mem::zeroed() }
-    }
-
-    /// Builds a `msghdr` that points to `self` and `data`, which must outlive it.
-    fn message(&mut self, data: &mut libc::iovec) -> libc::msghdr {
-        // SAFETY: the struct consists of integers and raw pointers.
-        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
-        message.msg_iov = data;
-        message.msg_iovlen = 1;
-        message.msg_control = std::ptr::from_mut(self).cast();
-        message.msg_controllen = rights_bytes(DESCRIPTORS_MAX) as _;
-        message
-    }
 }
 
 fn rights_bytes(descriptors: usize) -> usize {
@@ -42,21 +26,10 @@ fn rights_bytes(descriptors: usize) -> usize {
 
 /// Sends a line that fits into the socket's buffer, with up to three descriptors.
 pub fn send_with_descriptors(to: &UnixStream, line: &[u8], descriptors: &[BorrowedFd<'_>]) -> io::Result<()> {
-    let mut rights = Rights::empty();
-    rights.header.cmsg_level = libc::SOL_SOCKET;
-    rights.header.cmsg_type = libc::SCM_RIGHTS;
-    rights.header.cmsg_len = rights_bytes(descriptors.len()) as _;
-    for (slot, descriptor) in rights.descriptors.iter_mut().zip(descriptors) {
-        *slot = descriptor.as_raw_fd();
-    }
-    let mut data = libc::iovec { iov_base: line.as_ptr().cast_mut().cast(), iov_len: line.len() };
-    let message = rights.message(&mut data);
-    // SAFETY: `message` points to live buffers with correct lengths, which the call only reads.
-    match usize::try_from(unsafe { libc::sendmsg(to.as_raw_fd(), &raw const message, libc::MSG_NOSIGNAL) }) {
-        Ok(sent) if sent == line.len() => Ok(()),
-        Ok(_) => Err(ErrorKind::WriteZero.into()),
-        Err(_) => Err(io::Error::last_os_error()),
-    }
+    let descriptors: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
+    let rights = [ControlMessage::ScmRights(&descriptors)];
+    let sent = sendmsg::<()>(to.as_raw_fd(), &[IoSlice::new(line)], &rights, MsgFlags::MSG_NOSIGNAL, None)?;
+    if sent == line.len() { Ok(()) } else { Err(ErrorKind::WriteZero.into()) }
 }
 
 /// Sends a report without blocking: it is one short line, which fits the socket's buffer.
@@ -90,8 +63,14 @@ impl CommandChannel {
     fn receive_chunk(&mut self) -> io::Result<usize> {
         let mut chunk = [0_u8; CHUNK_BYTES];
         let mut data = libc::iovec { iov_base: chunk.as_mut_ptr().cast(), iov_len: chunk.len() };
-        let mut rights = Rights::empty();
-        let mut message = rights.message(&mut data);
+        // SAFETY: the struct consists of integers.
+        let mut rights: Rights = unsafe { std::mem::zeroed() };
+        // SAFETY: the struct consists of integers and raw pointers.
+        let mut message: libc::msghdr = unsafe { std::mem::zeroed() };
+        message.msg_iov = &raw mut data;
+        message.msg_iovlen = 1;
+        message.msg_control = (&raw mut rights).cast();
+        message.msg_controllen = rights_bytes(DESCRIPTORS_MAX) as _;
         let flags = libc::MSG_DONTWAIT | libc::MSG_CMSG_CLOEXEC;
         // SAFETY: `message` points to live buffers with correct lengths.
         let read = unsafe { libc::recvmsg(self.stream.as_raw_fd(), &raw mut message, flags) };

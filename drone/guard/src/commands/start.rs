@@ -2,12 +2,13 @@
 
 use super::protocol::{CommandRequest, TERM};
 use crate::Arm;
-use crate::drone_link::peer_credentials;
 use crate::isolation::change_dir;
 use crate::job::{EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND};
 use crate::launch::Launch;
 use crate::pid_namespace::{Container, join_namespace, leave_namespace};
 use crate::start_error::{self, SetupStage};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use nix::unistd::{ForkResult, Pid, fork};
 use std::ffi::CString;
 use std::fs::File;
@@ -27,7 +28,7 @@ pub(crate) struct CommandContext<'a> {
 
 /// Reopens the drone's descriptors, so that they are blocking even if the drone's are not.
 fn open_streams(drone: &UnixStream, request: &CommandRequest, launch: &Launch) -> io::Result<[File; 3]> {
-    let (drone, _) = peer_credentials(drone)?;
+    let drone = getsockopt(drone, PeerCredentials)?.pid();
     let open = |number: usize| -> io::Result<File> {
         let mut options = File::options();
         options.read(number == 0 || request.is_terminal).write(number > 0 || request.is_terminal);
