@@ -4,7 +4,7 @@ use nix::errno::Errno;
 use nix::sys::time::{TimeSpec, TimeValLike};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 
 /// A timer sleeps for the whole remaining time if it is below this, and otherwise for half of it.
 const FINE_MS: i64 = 100;
@@ -90,11 +90,5 @@ impl BootTimer {
 impl AsRawFd for BootTimer {
     fn as_raw_fd(&self) -> RawFd {
         self.fd.as_fd().as_raw_fd()
-    }
-}
-
-impl AsFd for BootTimer {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
     }
 }

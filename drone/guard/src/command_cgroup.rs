@@ -43,22 +43,18 @@ impl ControlGroup {
         let group =
             Self { dir: parent.join(format!("holdfast-{}-{}", std::process::id(), crate::boot_ms())) };
         fs::create_dir(&group.dir)?;
-        // `cgroup.kill` needs Linux 5.14.
-        let killable = File::options().write(true).open(group.dir.join("cgroup.kill"));
-        let usable =
-            killable.and_then(|_| fs::read_to_string(group.dir.join("cgroup.type"))).and_then(|kind| {
-                // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
-                if kind.trim() == "domain" {
-                    Ok(())
-                } else {
-                    Err(io::Error::other("this process is in a threaded one"))
-                }
-            });
-        if let Err(e) = usable {
-            group.remove();
-            return Err(e);
-        }
+        group.check_usable().inspect_err(|_| remove_subtree(&group.dir))?;
         Ok(group)
+    }
+
+    fn check_usable(&self) -> io::Result<()> {
+        // `cgroup.kill` needs Linux 5.14.
+        File::options().write(true).open(self.dir.join("cgroup.kill"))?;
+        // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
+        match fs::read_to_string(self.dir.join("cgroup.type"))?.trim() {
+            "domain" => Ok(()),
+            _ => Err(io::Error::other("this process is in a threaded one")),
+        }
     }
 
     pub fn reported(dir: PathBuf) -> Self {
@@ -81,7 +77,7 @@ impl ControlGroup {
             .and_then(|()| {
                 watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
             })
-            .inspect_err(|_| self.remove())
+            .inspect_err(|_| remove_subtree(&self.dir))
     }
 
     /// Starts a shell that kills the group once this process and its forks have exited.
@@ -115,7 +111,7 @@ impl ControlGroup {
     pub fn kill(&self) -> io::Result<bool> {
         let killed = fs::write(self.dir.join("cgroup.kill"), "1");
         if self.is_empty()? {
-            self.remove();
+            remove_subtree(&self.dir);
             return Ok(true);
         }
         killed.map(|()| false)
@@ -147,11 +143,6 @@ impl ControlGroup {
             Ok(())
         })
     }
-
-    /// Removes the group, ignoring errors: a leftover empty group costs little.
-    fn remove(&self) {
-        remove_subtree(&self.dir);
-    }
 }
 
 /// Returns `top` and its descendant cgroups (as made by a nested `holdfast run`), parents first.
@@ -165,7 +156,8 @@ pub(crate) fn subtree(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Removes a cgroup and its descendants, except those that still have processes.
+/// Removes a cgroup and its descendants, except those that still have processes. Ignores errors, since a
+/// leftover empty cgroup costs little.
 pub(crate) fn remove_subtree(top: &Path) {
     for dir in subtree(top).into_iter().rev() {
         let _ = fs::remove_dir(dir);

@@ -27,7 +27,7 @@ use crate::commands::Commands;
 use crate::container_processes::{self, Init};
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
-use crate::engine::{Answer, Call, NOT_FOUND};
+use crate::engine::{Answer, Call, Inspected, NOT_FOUND};
 use crate::freezer::Freezer;
 use crate::hunt::{Hunt, Leftovers};
 use crate::log::log_line;
@@ -183,20 +183,6 @@ enum Phase {
     Discarding(PolledHunt),
     /// No process is left, and the outcome has been reported.
     Over,
-}
-
-#[derive(Deserialize)]
-struct Inspected {
-    #[serde(rename = "State")]
-    state: State,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct State {
-    running: bool,
-    pid: i32,
-    exit_code: i32,
 }
 
 #[derive(Deserialize)]

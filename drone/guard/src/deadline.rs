@@ -1,7 +1,6 @@
 //! Shares the hard deadline between the guard and its init or watchdog, through a page of memory.
 
 use std::io;
-use std::ptr::NonNull;
 use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 /// The hard deadline, in milliseconds of `CLOCK_BOOTTIME`. Forked children see every change.
@@ -9,9 +8,10 @@ use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 /// Unlike a pipe, a shared page delivers a change even while the other process is stopped.
 #[derive(Debug)]
 pub struct SharedDeadline {
-    page: NonNull<Page>,
+    page: &'static Page,
 }
 
+#[derive(Debug)]
 struct Page {
     hard_boot_ms: AtomicI64,
     /// The PID of the container's init, or 0 until it is known.
@@ -35,33 +35,27 @@ impl SharedDeadline {
         if page == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }
-        let Some(page) = NonNull::new(page.cast::<Page>()) else {
-            return Err(io::Error::other("the shared page is at address 0"));
-        };
-        let shared = Self { page };
+        // SAFETY: the page is aligned, initially zero, only accessed as these atomics, and never unmapped.
+        let page = unsafe { page.cast::<Page>().as_ref() };
+        let shared = Self { page: page.ok_or_else(|| io::Error::other("the shared page is at address 0"))? };
         shared.set(hard_boot_ms);
         Ok(shared)
     }
 
     pub fn set(&self, hard_boot_ms: i64) {
-        self.page().hard_boot_ms.store(hard_boot_ms, Ordering::SeqCst);
+        self.page.hard_boot_ms.store(hard_boot_ms, Ordering::SeqCst);
     }
 
     pub fn get(&self) -> i64 {
-        self.page().hard_boot_ms.load(Ordering::SeqCst)
+        self.page.hard_boot_ms.load(Ordering::SeqCst)
     }
 
     pub fn set_container_init(&self, pid: i32) {
-        self.page().container_init.store(pid, Ordering::SeqCst);
+        self.page.container_init.store(pid, Ordering::SeqCst);
     }
 
     /// Returns the PID of the container's init, if known. The PID may have been reused since.
     pub fn container_init(&self) -> Option<i32> {
-        Some(self.page().container_init.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
-    }
-
-    fn page(&self) -> &Page {
-        // SAFETY: the page is aligned, initially zero, only accessed as these atomics, and never unmapped.
-        unsafe { self.page.as_ref() }
+        Some(self.page.container_init.load(Ordering::SeqCst)).filter(|pid| *pid != 0)
     }
 }

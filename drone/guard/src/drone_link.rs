@@ -16,7 +16,9 @@
 use crate::clock::boot_ms;
 use crate::log::log_line;
 use crate::processes;
-use crate::{Arm, Hello, LINE_BYTES_MAX, OUTCOME_VERSION, OutcomeHead, PROTOCOL_VERSION, Report, Update};
+use crate::{
+    Arm, Hello, LINE_BYTES_MAX, OUTCOME_VERSION, OutcomeHead, PROTOCOL_VERSION, Report, Update, line,
+};
 use holdfast_types::lease::EXPIRY_MS_MAX;
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags};
@@ -37,11 +39,13 @@ pub const SOCKET: &str = "guard.sock";
 /// The name of the file, in the backend's directory, that records how the backend ended.
 pub const OUTCOME: &str = "outcome";
 /// The limit on the reports kept for later drones. No backend produces this many.
-pub const REPORTS_MAX: usize = 32;
+const REPORTS_MAX: usize = 32;
+// SAFETY: descriptor 0 stays open for the life of the guard.
+const STDIN: BorrowedFd<'static> = unsafe { BorrowedFd::borrow_raw(libc::STDIN_FILENO) };
 
 /// The guard's reports so far, and where they are sent. This is global, since a process guards one backend.
 struct ReportLog {
-    reports: Vec<String>,
+    reports: Vec<Vec<u8>>,
     /// The socket of a restarted drone. `None` while reports go to the first drone, on stdout.
     drone: Option<UnixStream>,
     dir: Option<PathBuf>,
@@ -53,15 +57,9 @@ fn told() -> MutexGuard<'static, ReportLog> {
     TOLD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn line(message: &impl serde::Serialize) -> Option<String> {
-    let mut line = serde_json::to_string(message).ok()?;
-    line.push('\n');
-    Some(line)
-}
-
 /// Sends a report to the drone that is connected, and keeps it for later ones.
 pub(super) fn report(report: &Report) {
-    let Some(line) = line(report) else { return };
+    let Ok(line) = line(report) else { return };
     let mut told = told();
     if told.reports.len() < REPORTS_MAX {
         told.reports.push(line.clone());
@@ -86,11 +84,11 @@ pub(super) fn hang_up() {
     let _ = File::options().write(true).open("/dev/null").map(nix::unistd::dup2_stdout);
 }
 
-fn send(told: &mut ReportLog, line: &str) {
+fn send(told: &mut ReportLog, line: &[u8]) {
     let mut stdout = io::stdout();
-    let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
+    let _ = stdout.write_all(line).and_then(|()| stdout.flush());
     if let Some(drone) = &mut told.drone
-        && drone.write_all(line.as_bytes()).is_err()
+        && drone.write_all(line).is_err()
     {
         // Drop a drone that is gone or does not read. A later drone gets all reports replayed.
         told.drone = None;
@@ -98,16 +96,11 @@ fn send(told: &mut ReportLog, line: &str) {
 }
 
 /// Writes the file atomically. No sync is needed, since nothing of the backend survives a power loss.
-fn write_outcome(dir: &Path, reports: &[String]) -> io::Result<()> {
+fn write_outcome(dir: &Path, reports: &[Vec<u8>]) -> io::Result<()> {
     let aside = dir.join("outcome.new");
-    let head = line(&OutcomeHead { version: OUTCOME_VERSION }).unwrap_or_default();
-    fs::write(&aside, head + &reports.concat())?;
+    let head = line(&OutcomeHead { version: OUTCOME_VERSION })?;
+    fs::write(&aside, [head, reports.concat()].concat())?;
     fs::rename(aside, dir.join(OUTCOME))
-}
-
-/// Returns a short path to the socket through the descriptor `dir`, which must stay open meanwhile.
-pub fn socket_path(dir: &File) -> PathBuf {
-    path_in(dir, SOCKET)
 }
 
 /// Returns a short path to `name` through the descriptor `dir`, which must stay open meanwhile.
@@ -173,9 +166,7 @@ pub(super) struct Input {
 impl Input {
     pub(super) fn new() -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        // SAFETY: descriptor 0 stays open for the life of the guard.
-        let stdin = unsafe { BorrowedFd::borrow_raw(libc::STDIN_FILENO) };
-        epoll.add(stdin, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
+        epoll.add(STDIN, EpollEvent::new(EpollFlags::EPOLLIN, 0))?;
         Ok(Self {
             epoll,
             stdin: Lines::default(),
@@ -199,7 +190,7 @@ impl Input {
     /// Sends [`Report::Holds`] if an update asked for it. Call this only after applying the updates.
     pub(super) fn acknowledge(&mut self, hard_boot_ms: i64) {
         if std::mem::take(&mut self.owes_answer)
-            && let Some(line) = line(&Report::Holds { hard_boot_ms })
+            && let Ok(line) = line(&Report::Holds { hard_boot_ms })
         {
             send(&mut told(), &line);
         }
@@ -268,12 +259,9 @@ impl Input {
                 self.leave();
             }
         }
-        let read = |line: Vec<u8>| match serde_json::from_slice::<Update>(&line) {
-            Ok(update) => Some(update),
-            Err(e) => {
-                log_line(&format!("unreadable line from the drone: {e}"));
-                None
-            }
+        let read = |line: Vec<u8>| {
+            let update = serde_json::from_slice::<Update>(&line);
+            update.inspect_err(|e| log_line(&format!("unreadable line from the drone: {e}"))).ok()
         };
         let read: Vec<Update> = lines.into_iter().filter_map(read).collect();
         let now = boot_ms();
@@ -299,9 +287,9 @@ impl Input {
         check_peer(&stream)?;
         stream.set_nonblocking(true)?;
         let mut writer = stream.try_clone()?;
-        let Some(hello) = self.hello.as_ref().and_then(line) else { return Ok(()) };
+        let Some(Ok(hello)) = self.hello.as_ref().map(line) else { return Ok(()) };
         let mut told = told();
-        writer.write_all(format!("{hello}{}", told.reports.concat()).as_bytes())?;
+        writer.write_all(&[hello, told.reports.concat()].concat())?;
         self.epoll.add(stream.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, 2))?;
         told.drone = Some(writer);
         drop(told);
@@ -323,16 +311,13 @@ impl Input {
     fn end_stdin(&mut self) {
         if !self.stdin_ended {
             self.stdin_ended = true;
-            // SAFETY: descriptor 0 stays open for the life of the guard.
-            let _ = self.epoll.delete(unsafe { BorrowedFd::borrow_raw(libc::STDIN_FILENO) });
+            let _ = self.epoll.delete(STDIN);
         }
     }
 
     fn read_stdin(&mut self) {
         let mut chunk = [0u8; CHUNK_BYTES];
-        // SAFETY: descriptor 0 stays open for the life of the guard.
-        let stdin = unsafe { BorrowedFd::borrow_raw(libc::STDIN_FILENO) };
-        match nix::unistd::read(stdin, &mut chunk) {
+        match nix::unistd::read(STDIN, &mut chunk) {
             Ok(0) => self.end_stdin(),
             Ok(n) => {
                 if let Err(e) = self.stdin.add(&chunk[..n]) {

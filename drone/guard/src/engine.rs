@@ -43,6 +43,21 @@ impl Answer {
     }
 }
 
+/// The body of the response to an inspect request for a container.
+#[derive(Deserialize)]
+pub struct Inspected {
+    #[serde(rename = "State")]
+    pub state: ContainerState,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerState {
+    pub running: bool,
+    pub pid: i32,
+    pub exit_code: i32,
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The connection failed, so the engine did not get the request.
@@ -128,21 +143,6 @@ pub fn ask(engine: &Path, method: &str, path: &str, wait_ms_max: i64) -> Result<
         // SAFETY: `poll` is one valid `pollfd`.
         unsafe { libc::poll(&raw mut poll, 1, i32::try_from(left_ms).unwrap_or(i32::MAX)) };
     }
-}
-
-/// Returns true if the response to an inspect request says that the container runs.
-pub fn is_running(inspected: &Answer) -> bool {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct State {
-        running: bool,
-    }
-    #[derive(Deserialize)]
-    struct Inspected {
-        #[serde(rename = "State")]
-        state: State,
-    }
-    serde_json::from_slice::<Inspected>(&inspected.body).is_ok_and(|inspected| inspected.state.running)
 }
 
 /// Parses a response, or returns `None` while it is incomplete. `ended` means that EOF was reached.

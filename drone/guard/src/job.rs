@@ -19,8 +19,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// The shell's exit codes for a command that cannot be executed, or was not found.
-pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
-pub(crate) const EXIT_NOT_FOUND: i32 = 127;
+const EXIT_NOT_EXECUTABLE: i32 = 126;
+const EXIT_NOT_FOUND: i32 = 127;
 /// How long children may outlive a main process that died of SIGTERM. It is systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
@@ -209,8 +209,12 @@ fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_be
         return (1, "its deadline has passed".to_owned());
     }
     let error = Command::new(program).args(arguments).envs(&arm.env).exec();
-    let code = if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
-    (code, start_error::describe_own(arm, &error))
+    (exit_code_of(&error), start_error::describe_own(arm, &error))
+}
+
+/// Returns the exit code that a shell gives a command whose exec has failed with `error`.
+pub(crate) fn exit_code_of(error: &io::Error) -> i32 {
+    if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }
 }
 
 /// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.

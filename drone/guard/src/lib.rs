@@ -96,7 +96,7 @@ pub use commands::{
     COMMAND_SOCKET, CommandOrder, CommandReport, CommandRequest, EngineExec, Supervision, TERM,
     send_with_descriptors,
 };
-pub use drone_link::{OUTCOME, SOCKET, path_in, socket_path};
+pub use drone_link::{OUTCOME, SOCKET, path_in};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
 pub use isolation::{probe, probe_host_name};

@@ -10,7 +10,7 @@ use crate::freezer::Freezer;
 use crate::job::GracePeriod;
 use crate::launch::{Launch, check_deadline};
 use crate::log::log_line;
-use crate::output::{BACKED_UP_POLL_MS, Output, both};
+use crate::output::{BACKED_UP_POLL_MS, Output};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
 use crate::precedence;
 use crate::processes;
@@ -336,8 +336,7 @@ impl Guard {
                 // Let the backend's user reopen the pipe as `/dev/stdout`.
                 fchmod(&output, Mode::S_IRUSR | Mode::S_IWUSR | Mode::S_IWGRP | Mode::S_IWOTH)?;
             }
-            let (stdout, stderr) = both(output)?;
-            command.stdout(stdout).stderr(stderr);
+            command.stdout(output.try_clone()?).stderr(output);
         }
         command.envs(&self.arm.env);
         Ok(command)

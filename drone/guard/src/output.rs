@@ -8,10 +8,11 @@
 //! so a burst is kept whole. After `STALL_TIMEOUT` the disk counts as stuck: the oldest output is dropped,
 //! and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
 
+use crate::processes::if_there;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -202,8 +203,7 @@ impl Log {
     fn append(&mut self, bytes: &[u8], dropped: u64) {
         self.lost += dropped;
         let mut written = 0;
-        let result = self.try_append(bytes, &mut written);
-        if result.is_err() {
+        if self.try_append(bytes, &mut written).is_err() {
             self.lost += (bytes.len() - written) as u64;
             // Reopen the file next time: it may have been removed, or its file system may recover.
             self.file = None;
@@ -253,10 +253,7 @@ impl Log {
         let older = older(&self.path);
         let new = self.path.with_extension("log.new");
         let rotated = || -> io::Result<File> {
-            match fs::remove_file(&older) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => {}
-            }
+            if_there(fs::remove_file(&older))?;
             let file = open(OpenOptions::new().create(true).append(true).truncate(false), &new)?;
             if fs::hard_link(&self.path, &older).is_err() {
                 // Without hard links, rename instead. The path is then missing for a moment.
@@ -293,11 +290,6 @@ pub fn shorten(file: &Path, older: &Path) -> io::Result<()> {
 
 fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     options.mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
-}
-
-/// Duplicates `writer` for the backend's standard output and error.
-pub(super) fn both(writer: io::PipeWriter) -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok((OwnedFd::from(writer.try_clone()?), OwnedFd::from(writer)))
 }
 
 #[cfg(test)]

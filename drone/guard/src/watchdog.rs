@@ -5,10 +5,11 @@ use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
 use crate::container_processes::Init;
 use crate::deadline::SharedDeadline;
+use crate::engine::{self, Inspected};
 use crate::forked::{detach, exit_now};
 use crate::hunt::{Hunt, Leftovers};
 use crate::log::log_line;
-use crate::{ContainerTarget, engine, precedence, processes};
+use crate::{ContainerTarget, precedence, processes};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{ForkResult, Pid, fork};
@@ -101,7 +102,10 @@ pub(crate) fn end_container(target: &ContainerTarget, deadline: &SharedDeadline)
 fn says_running(target: &ContainerTarget) -> bool {
     let path = format!("/containers/{}/json", target.id);
     match engine::ask(&target.engine, "GET", &path, ENGINE_MS_MAX) {
-        Ok(answer) => answer.is_success() && engine::is_running(&answer),
+        Ok(answer) => {
+            answer.is_success()
+                && serde_json::from_slice::<Inspected>(&answer.body).is_ok_and(|it| it.state.running)
+        }
         Err(e) => {
             log_line(&format!("the watchdog cannot inspect the container: {e}"));
             false

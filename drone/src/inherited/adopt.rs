@@ -3,7 +3,7 @@
 use crate::disk::data_dir::BackendsDir;
 use crate::disk::disk_tasks;
 use holdfast_api::backoff::Backoff;
-use holdfast_guard::{Hello, LINE_BYTES_MAX, processes, socket_path};
+use holdfast_guard::{Hello, LINE_BYTES_MAX, SOCKET, path_in, processes};
 use nix::errno::Errno;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -71,8 +71,9 @@ pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
 async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     let dirs = dirs.clone();
     let id = backend.to_owned();
-    let connected =
-        disk_tasks::run(move || std::os::unix::net::UnixStream::connect(socket_path(&dirs.open_dir(&id)?)));
+    let connected = disk_tasks::run(move || {
+        std::os::unix::net::UnixStream::connect(path_in(&dirs.open_dir(&id)?, SOCKET))
+    });
     let stream = connected.await.map_err(io::Error::other)??;
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;

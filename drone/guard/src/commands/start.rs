@@ -3,7 +3,7 @@
 use super::protocol::{CommandRequest, TERM};
 use crate::Arm;
 use crate::isolation::change_dir;
-use crate::job::{EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND};
+use crate::job::exit_code_of;
 use crate::launch::Launch;
 use crate::pid_namespace::{Container, join_namespace, leave_namespace};
 use crate::start_error::{self, SetupStage};
@@ -83,10 +83,8 @@ pub(super) fn start(
             described.env.extend(request.env);
             let error = start_error::map_path_error(&described, error);
             let _ = writeln!(own_errors, "holdfast: {}", start_error::describe_own(&described, &error));
-            let code =
-                if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
             // SAFETY: ends the process without running the guard's destructors, which are not the child's.
-            unsafe { libc::_exit(code) }
+            unsafe { libc::_exit(exit_code_of(&error)) }
         }
     };
     leave_namespace(container);
