@@ -9,7 +9,7 @@ use crate::capture::tracker::{Purpose, Tracker};
 use crate::capture::update::{apply, attach_by_path};
 use crate::capture::{Capture, cost};
 use crate::format::catalog::{Catalog, Inventory};
-use crate::format::chunk::{BULK_BYTES, Object};
+use crate::format::chunk::{BULK_BYTES, Object, free_slot};
 use crate::format::format1;
 use crate::format::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
 use crate::format::tree::Tree;
@@ -127,9 +127,8 @@ impl KeyStore {
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();
         let listing = match (source.listing, fetched) {
             (Listing::Paged(index), _) => {
-                let tail_slot = slots.iter().position(Option::is_none).unwrap_or(slots.len());
-                slots.resize(slots.len().max(tail_slot + 1), None);
-                NewListing::Paged { slots, tail_slot: tail_slot as u32, index }
+                let tail_slot = free_slot(&mut slots);
+                NewListing::Paged { slots, tail_slot, index }
             }
             (Listing::Whole { .. }, Fetched::Whole(tree)) => {
                 objects.pop_if(|manifest| manifest.len == 0);

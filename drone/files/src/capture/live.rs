@@ -142,12 +142,7 @@ impl LiveFiles {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         *base = None;
         tracker.refresh(Purpose::Update, &mut step)?;
-        let mut dirs = Dirs::new(tracker.dir())?;
-        let mut cursor = Some(AuditCursor::default());
-        while let Some(at) = cursor {
-            step()?;
-            cursor = tracker.audit(&mut dirs, at, None);
-        }
+        tracker.audit_metadata(&mut step)?;
         tracker.refresh(Purpose::Update, &mut step)?;
         let ids = tracker.mirror.all_ids().filter(|&id| tracker.is_assumed_saved(id));
         let inodes =
@@ -161,13 +156,8 @@ impl LiveFiles {
     /// rely on inotify. The backend must have ended. Blocks, but reads no file.
     pub fn is_untouched(&self) -> bool {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
-        if base.is_some() || self.must_save.load(Relaxed) {
+        if base.is_some() || self.must_save.load(Relaxed) || tracker.audit_metadata(&mut || Ok(())).is_err() {
             return false;
-        }
-        let Ok(mut dirs) = Dirs::new(tracker.dir()) else { return false };
-        let mut cursor = Some(AuditCursor::default());
-        while let Some(at) = cursor {
-            cursor = tracker.audit(&mut dirs, at, None);
         }
         let is_complete = tracker.refresh(Purpose::Scan, &mut || Ok(())) == Ok(true);
         is_complete && !tracker.changes.needs_capture() && tracker.changes.doubtful.is_empty()

@@ -1,6 +1,6 @@
 //! Recognises the two files that SQLite in WAL mode creates even for reads, so that reads cause no save.
 
-use crate::transfer::disk::open_file;
+use crate::transfer::disk::open_if_regular;
 use std::os::fd::BorrowedFd;
 use std::os::unix::fs::FileExt;
 
@@ -19,10 +19,7 @@ pub(crate) fn is_log(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
 }
 
 fn is_database(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let is_regular = |(_, stat): (_, rustix::fs::Stat)| crate::transfer::disk::file_type(&stat).is_file();
     let mut header = [0; HEADER.len()];
-    // Check the type first: opening a FIFO would unblock a writer that waits for a reader.
-    crate::transfer::disk::inspect(dir, name).is_ok_and(|found| found.is_some_and(is_regular))
-        && matches!(open_file(dir, name), Ok(Some((file, _))) if file.read_exact_at(&mut header, 0).is_ok())
+    open_if_regular(dir, name).is_some_and(|file| file.read_exact_at(&mut header, 0).is_ok())
         && header == HEADER
 }

@@ -55,6 +55,13 @@ impl Object {
 /// The objects of a save. Chunks refer to them by position.
 pub(crate) type Slots = [Option<Object>];
 
+/// Returns the position of the first empty slot, and appends one if there is none.
+pub(crate) fn free_slot<T>(slots: &mut Vec<Option<T>>) -> u32 {
+    let at = slots.iter().position(Option::is_none).unwrap_or(slots.len());
+    slots.resize_with(slots.len().max(at + 1), || None);
+    at as u32
+}
+
 /// A chunk's hash and its location in the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Chunk {

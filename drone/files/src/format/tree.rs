@@ -90,51 +90,36 @@ pub(crate) struct Tree {
     pub extents: Vec<FileExtent>,
 }
 
-fn too_large(limit: std::fmt::Arguments<'_>) -> FilesError {
-    FilesError::TooLarge(format!(
+fn check_limit(is_within: bool, limit: std::fmt::Arguments<'_>) -> Result<()> {
+    if is_within {
+        return Ok(());
+    }
+    Err(FilesError::TooLarge(format!(
         "the files exceed the limit of {limit}; remove some, leave them out with `files.exclude`, or use a `mount` instead"
-    ))
+    )))
 }
 
 pub(crate) fn check_data(bytes: u64) -> Result<()> {
-    if bytes <= DATA_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} GiB of data", DATA_BYTES_MAX >> 30)))
-    }
+    check_limit(bytes <= DATA_BYTES_MAX, format_args!("{} GiB of data", DATA_BYTES_MAX >> 30))
 }
 
 pub(crate) fn check_size(bytes: u64) -> Result<()> {
-    if bytes <= FILE_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} TiB for one file with its holes", FILE_BYTES_MAX >> 40)))
-    }
+    let tebibytes = FILE_BYTES_MAX >> 40;
+    check_limit(bytes <= FILE_BYTES_MAX, format_args!("{tebibytes} TiB for one file with its holes"))
 }
 
 pub(crate) fn check_depth(depth: usize) -> Result<()> {
-    if depth <= DEPTH_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{DEPTH_MAX} levels of directories")))
-    }
+    check_limit(depth <= DEPTH_MAX, format_args!("{DEPTH_MAX} levels of directories"))
 }
 
 pub(crate) fn check_names(bytes: usize) -> Result<()> {
-    if bytes <= NAMES_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} MiB of names and link targets", NAMES_BYTES_MAX >> 20)))
-    }
+    let mebibytes = NAMES_BYTES_MAX >> 20;
+    check_limit(bytes <= NAMES_BYTES_MAX, format_args!("{mebibytes} MiB of names and link targets"))
 }
 
 /// Checks the number of entries. `count` does not include the root.
 pub(crate) fn check_count(count: usize) -> Result<()> {
-    if count <= ENTRIES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{ENTRIES_MAX} files, directories and links")))
-    }
+    check_limit(count <= ENTRIES_MAX, format_args!("{ENTRIES_MAX} files, directories and links"))
 }
 
 pub(crate) fn is_valid_name(name: &[u8]) -> bool {

@@ -4,8 +4,7 @@
 
 use crate::budget::progress::Progress;
 use crate::budget::{DOWNLOADS, blocking};
-use crate::format::catalog::Item;
-use crate::format::chunk::{Chunk, Object};
+use crate::format::chunk::{Chunk, Object, Span};
 use crate::format::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
 use crate::format::retention;
 use crate::store::error::{FilesError, Result};
@@ -96,8 +95,10 @@ impl KeyStore {
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
         let chunks_in = |object: &Object| chunks.get(&object.name()).map_or(&[][..], Vec::as_slice);
-        let copies: Vec<_> =
-            objects.iter().map(|it| self.copy_object(&source, it, chunks_in(it)).boxed()).collect();
+        let copies: Vec<_> = objects
+            .iter()
+            .map(|it| self.copy_object(&source, *it, chunks_in(it), it.name()).boxed())
+            .collect();
         futures::stream::iter(copies).buffer_unordered(from.objects_at_once).try_collect::<()>().await?;
         if let Some(bytes) = unwritten {
             source.check_object(&manifest.own, &bytes, chunks_in(&manifest.own))?;
@@ -151,7 +152,7 @@ impl KeyStore {
         let (manifest, mut catalog) = self.catalog(id, &turn).await?;
         blocking(move || {
             let mut chunks = Chunks::new();
-            catalog.each_item(|item: Item| {
+            catalog.each_item(|item| {
                 if let Some(extent) = item.extent()
                     && let Some(object) = manifest.slots[extent.chunk.slot as usize]
                 {
@@ -163,27 +164,25 @@ impl KeyStore {
         .await
     }
 
-    async fn copy_object(&self, source: &Self, object: &Object, chunks: &[Chunk]) -> Result<()> {
+    /// Copies `object` from `source` to the name `to`, after verifying its size and `chunks`.
+    pub(crate) async fn copy_object(
+        &self,
+        source: &Self,
+        object: Object,
+        chunks: &[Chunk],
+        to: ObjectName,
+    ) -> Result<()> {
         let bytes = source.get(object.name(), None).await?;
-        source.check_object(object, &bytes, chunks)?;
-        self.put(object.name(), vec![bytes]).await
+        source.check_object(&object, &bytes, chunks)?;
+        self.put(to, vec![bytes]).await
     }
 
     pub(crate) fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
         if bytes.len() as u64 != object.size() {
             return Err(self.damaged(object.name(), "it has the wrong size"));
         }
-        let is_whole = |chunk: &Chunk| {
-            let start = object.start as usize + chunk.offset as usize;
-            bytes
-                .get(start..start + chunk.stored_len as usize)
-                .and_then(|stored| chunk.unpack(stored))
-                .is_some()
-        };
-        match chunks.iter().all(is_whole) {
-            true => Ok(()),
-            false => Err(self.damaged(object.name(), "the hash of a block does not match")),
-        }
+        let whole = Span { chunks: 0..chunks.len(), object: *object, bytes: 0..bytes.len() };
+        chunks.iter().try_for_each(|chunk| self.verified(chunk, &whole, bytes).map(drop))
     }
 }
 

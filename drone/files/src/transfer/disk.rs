@@ -56,6 +56,13 @@ pub(crate) fn open_file(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Optio
     Ok((file_type(&stat) == FileType::RegularFile).then(|| (file.into(), stat)))
 }
 
+/// Like [`open_file`], but checks the type first. Opening a device can have side effects, and opening a FIFO
+/// would unblock a writer that waits for a reader.
+pub(crate) fn open_if_regular(dir: impl AsFd, name: &[u8]) -> Option<File> {
+    inspect(&dir, name).ok()?.filter(|(_, stat)| file_type(stat).is_file())?;
+    open_file(dir, name).ok()?.map(|(file, _)| file)
+}
+
 /// Passes each block in a range to `each` with its position, or `None` for a block of zeros, until `each`
 /// returns false. The range must be aligned to blocks, except at the end of the file.
 pub(crate) fn read_blocks(

@@ -2,13 +2,13 @@
 
 use crate::budget::cancelled;
 use crate::format::catalog::{Catalog, Inventory, ROOT_ID, SavedId, build_tree};
-use crate::format::chunk::{Chunk, Extent, Object, hash, spans};
+use crate::format::chunk::{Chunk, Extent, Object, free_slot, hash, spans};
 use crate::format::format1;
 use crate::format::manifest::{NewListing, NewSave};
 use crate::format::tree::{DEPTH_MAX, Tree};
 use crate::store::KeyStore;
 use crate::store::error::{FilesError, Result};
-use crate::transfer::disk::{DIRECTORY, open_file, open_in, open_root};
+use crate::transfer::disk::{DIRECTORY, open_if_regular, open_in, open_root};
 use crate::transfer::fetch::COPIED_SPAN_BYTES_MAX;
 use crate::transfer::packer::{Pack, Packer};
 use futures::executor::block_on;
@@ -56,9 +56,7 @@ pub(crate) fn finish_pages(catalog: &mut Catalog, packer: &mut Packer) -> Result
     catalog.inventory.sweep();
     let mut slots = catalog.inventory.objects();
     let (tail, tail_slot) = packer.take_pack().unzip();
-    let free_slot = || slots.iter().position(Option::is_none).unwrap_or(slots.len());
-    let slot = tail_slot.map_or_else(free_slot, |slot| slot as usize);
-    slots.resize(slots.len().max(slot + 1), None);
+    let slot = tail_slot.unwrap_or_else(|| free_slot(&mut slots)) as usize;
     slots[slot] = None;
     while slots.len() > slot + 1 && slots.pop_if(|slot| slot.is_none()).is_some() {}
     let listing = NewListing::Paged { slots, tail_slot: slot as u32, index };
@@ -134,9 +132,5 @@ fn open_saved(dir: &Path, catalog: &mut Catalog, mut id: SavedId) -> Option<File
     let (name, above) = names.split_first()?;
     let dir =
         above.iter().rev().try_fold(open_root(dir).ok()?, |dir, name| open_in(dir, name, DIRECTORY)).ok()?;
-    // Check the type first, since opening a device can have side effects.
-    crate::transfer::disk::inspect(&dir, name)
-        .ok()?
-        .filter(|(_, stat)| crate::transfer::disk::file_type(stat).is_file())?;
-    open_file(dir, name).ok()?.map(|(file, _)| file)
+    open_if_regular(dir, name)
 }

@@ -3,7 +3,7 @@
 //! Each object of the source save becomes a pack of the new save, with the same bytes and slot, so the
 //! listing is unchanged. The keys share no object name afterwards, so each is collected independently.
 
-use crate::format::chunk::Object;
+use crate::format::chunk::{Object, free_slot};
 use crate::format::manifest::{Listing, NewListing, NewSave};
 use crate::store::KeyStore;
 use crate::store::error::Result;
@@ -46,9 +46,8 @@ impl KeyStore {
         let name = manifest.name();
         let listing = match manifest.listing {
             Listing::Paged(index) => {
-                let tail_slot = slots.iter().position(Option::is_none).unwrap_or(slots.len());
-                slots.resize(slots.len().max(tail_slot + 1), None);
-                NewListing::Paged { slots, tail_slot: tail_slot as u32, index }
+                let tail_slot = free_slot(&mut slots);
+                NewListing::Paged { slots, tail_slot, index }
             }
             Listing::Whole { range, hash } => {
                 let tree = source.read_range(name, &Bytes::new(), range).await?;
@@ -61,8 +60,10 @@ impl KeyStore {
         let names: Vec<(String, String)> =
             copies.iter().map(|(object, to)| (object.name().to_string(), to.to_string())).collect();
         if !self.link(source, names).await? {
-            let copies: Vec<_> =
-                copies.into_iter().map(|(object, to)| self.copy_as(source, object, to).boxed()).collect();
+            let copies: Vec<_> = copies
+                .into_iter()
+                .map(|(object, to)| self.copy_object(source, object, &[], to).boxed())
+                .collect();
             futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
         }
         let earlier = self.earlier(None, &new).await?;
@@ -70,13 +71,5 @@ impl KeyStore {
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))
-    }
-
-    async fn copy_as(&self, source: &Self, object: Object, to: ObjectName) -> Result<()> {
-        let bytes = source.get(object.name(), None).await?;
-        if bytes.len() as u64 != object.size() {
-            return Err(source.damaged(object.name(), "it has the wrong size"));
-        }
-        self.put(to, vec![bytes]).await
     }
 }

@@ -37,6 +37,10 @@ pub struct KeptSave {
 }
 
 impl KeptSave {
+    fn new(save: Save, name: Option<String>, hold: Option<SaveHold>, now: RunStamp) -> Self {
+        Self { save, name, damage: None, since: now.generation, until: None, hold }
+    }
+
     /// Returns true if a restored cluster continued without this save.
     pub fn is_set_aside(&self) -> bool {
         self.hold == Some(SaveHold::SetAside)
@@ -111,14 +115,7 @@ impl KeptSaves {
                 }
             }
         }
-        self.saves.push(KeptSave {
-            save,
-            name: None,
-            damage: None,
-            since: now.generation,
-            until: None,
-            hold,
-        });
+        self.saves.push(KeptSave::new(save, None, hold, now));
     }
 
     /// Records the key's checkpoints. One that vanishes across a restore of the cluster is kept, since the
@@ -135,15 +132,7 @@ impl KeptSaves {
         }
         self.epoch = epoch;
         for (name, save) in named {
-            let name = Some(name);
-            self.saves.push(KeptSave {
-                save,
-                name,
-                damage: None,
-                since: now.generation,
-                until: None,
-                hold: None,
-            });
+            self.saves.push(KeptSave::new(save, Some(name), None, now));
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
+use super::refresh::Pace;
 use super::stamp::Stamp;
 use super::{ReadMode, Task, Tracker};
 use crate::capture::cut::Cutter;
@@ -38,11 +39,21 @@ impl Tracker {
                 None => Ok(None),
             }),
         };
-        Some(
-            next.ok()
-                .flatten()
-                .map_or(AuditCursor { id: id + 1, position: 0 }, |position| AuditCursor { id, position }),
-        )
+        Some(match next {
+            Ok(Some(position)) => AuditCursor { id, position },
+            Ok(None) | Err(_) => AuditCursor { id: id + 1, position: 0 },
+        })
+    }
+
+    /// Audits every inode without reading any file.
+    pub fn audit_metadata(&mut self, pace: Pace<'_>) -> Result<()> {
+        let mut dirs = Dirs::new(&self.dir)?;
+        let mut cursor = Some(AuditCursor::default());
+        while let Some(at) = cursor {
+            pace()?;
+            cursor = self.audit(&mut dirs, at, None);
+        }
+        Ok(())
     }
 
     fn count_missed(&self, id: Id) {

@@ -1,6 +1,6 @@
 //! Tracks the objects and chunks that a save can refer to, and chooses the objects to compact.
 
-use crate::format::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots};
+use crate::format::chunk::{BLOCK_BYTES, Chunk, Hash, Object, PACK_BYTES, Slots, free_slot};
 use crate::store::objects::ObjectName;
 use holdfast_types::files::SaveId;
 use std::collections::BTreeMap;
@@ -57,10 +57,9 @@ impl Inventory {
     }
 
     pub fn add_object(&mut self, object: Object) -> u32 {
-        let at = self.slots.iter().position(Option::is_none).unwrap_or(self.slots.len());
-        self.slots.resize(self.slots.len().max(at + 1), None);
-        self.slots[at] = Some(Slot::new(object));
-        at as u32
+        let slot = free_slot(&mut self.slots);
+        self.slots[slot as usize] = Some(Slot::new(object));
+        slot
     }
 
     pub fn set_object(&mut self, slot: u32, object: Object) {
