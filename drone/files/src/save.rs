@@ -5,7 +5,7 @@ use crate::budget::progress::Progress;
 use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
 use crate::capture::exclude::Exclude;
 use crate::capture::live::{AssumedUnchanged, LiveFiles};
-use crate::capture::tracker::{Purpose, Tracker};
+use crate::capture::tracker::{Purpose, ROOT, Tracker};
 use crate::capture::update::{apply, attach_by_path};
 use crate::capture::{Capture, cost};
 use crate::format::catalog::{Catalog, Inventory};
@@ -16,7 +16,7 @@ use crate::format::tree::Tree;
 use crate::store::KeyStore;
 use crate::store::error::{FilesError, Result};
 use crate::store::objects::ObjectName;
-use crate::transfer::fetch::Fetched;
+use crate::transfer::fetch::{Fetched, KnownPages};
 use crate::transfer::finish::{Content, finish, finish_tree};
 use crate::transfer::history::{DELETION_TEXT, deletion_marker};
 use crate::transfer::packer::Packer;
@@ -107,7 +107,7 @@ impl KeyStore {
         let Some(from) = from else { return self.write_empty(new).await };
         // Queue as a download: a backend's start may wait for this copy, so it must not wait behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
+        let read = self.listing(KnownPages::new(), from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
             && self.size(ObjectName { save: from, part: 0 }).await?.is_none()
         {
@@ -172,9 +172,7 @@ fn read_all(
     let is_bulk = cost(&tracker, &tracker.changes.unread) > BULK_BYTES;
     let mut capture = Capture::new(&mut tracker, &mut catalog, None);
     if !is_listed || !yielding(is_bulk, || capture.read_all(packer))? {
-        return Err(
-            tracker.failed(crate::capture::tracker::ROOT, io::Error::other("it has changed meanwhile"))
-        );
+        return Err(tracker.failed(ROOT, io::Error::other("it has changed meanwhile")));
     }
     let Capture { contents, differing, .. } = capture;
     if let Some(AssumedUnchanged { inodes, pool, .. }) = believed {

@@ -6,7 +6,7 @@ use crate::format::chunk::{Chunk, Object, PACK_BYTES, ZSTD_LEVEL};
 use crate::store::KeyStore;
 use crate::store::error::{FilesError, Result};
 use crate::store::objects::{Folder, ObjectName};
-use bincode::config::{Config, standard};
+use bincode::config::standard;
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_types::files::{Save, SaveFormat, SaveId, SaveKind};
@@ -169,11 +169,8 @@ pub(crate) fn encode(value: &impl Encode) -> Result<Bytes> {
 
 /// Decodes all of `bytes`, and allocates at most `LIMIT` bytes for it.
 pub(crate) fn decode<T: Decode<()>, const LIMIT: usize>(bytes: &[u8]) -> Option<T> {
-    fn whole<T: Decode<()>>(bytes: &[u8], config: impl Config) -> Option<T> {
-        let (value, read) = bincode::decode_from_slice(bytes, config).ok()?;
-        (read == bytes.len()).then_some(value)
-    }
-    whole(bytes, standard().with_limit::<LIMIT>())
+    let (value, read) = bincode::decode_from_slice(bytes, standard().with_limit::<LIMIT>()).ok()?;
+    (read == bytes.len()).then_some(value)
 }
 
 impl KeyStore {

@@ -53,7 +53,7 @@ impl KeyStore {
         let opened = blocking(move || Ok(earlier.as_deref().and_then(EarlierCheckout::open))).await?;
         let (earlier, pages) = opened.unzip();
         let (manifest, fetched, prefix) =
-            self.listing_with(pages.unwrap_or_default(), id, FIRST_READ_BYTES, &transfer).await?;
+            self.listing(pages.unwrap_or_default(), id, FIRST_READ_BYTES, &transfer).await?;
         let key = self.clone();
         let path = dir.to_owned();
         let listed = blocking(move || {

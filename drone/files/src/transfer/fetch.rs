@@ -36,19 +36,10 @@ pub(crate) enum Fetched {
 }
 
 impl KeyStore {
-    /// Reads a save's summary and listing. The first request fetches `prefix_bytes` of the manifest, or less
-    /// if that much buffer memory is not free at once, since most manifests are short.
+    /// Reads a save's summary, and the pages of its listing that are not in `local`. The first request
+    /// fetches `prefix_bytes` of the manifest, or less if that much buffer memory is not free at once, since
+    /// most manifests are short.
     pub(crate) async fn listing(
-        &self,
-        id: SaveId,
-        prefix_bytes: usize,
-        transfer: &Transfer,
-    ) -> Result<(Manifest, Fetched, Prefix)> {
-        self.listing_with(KnownPages::new(), id, prefix_bytes, transfer).await
-    }
-
-    /// Like [`Self::listing`], but fetches only the pages that are not in `local`.
-    pub(crate) async fn listing_with(
         &self,
         mut local: KnownPages,
         id: SaveId,
@@ -78,10 +69,9 @@ impl KeyStore {
             Listing::Paged(index) => {
                 let mut pages = Pages { index: Vec::new(), leaves: Vec::new() };
                 let mut leaves = Vec::new();
-                for (chunk, page) in index
-                    .iter()
-                    .zip(self.read_pages(&manifest, index, &mut local, &mut prefix, transfer).await?)
-                {
+                let index_pages =
+                    self.read_pages(&manifest, index, &mut local, &mut prefix, transfer).await?;
+                for (chunk, page) in index.iter().zip(index_pages) {
                     let listed: Option<Vec<Chunk>> =
                         if leaves.len() <= PAGES_MAX { decode_page(&page) } else { None };
                     let listed = listed.ok_or_else(|| self.damaged(name, "an index page is malformed"))?;
@@ -127,13 +117,13 @@ impl KeyStore {
         prefix_bytes: usize,
         transfer: &Transfer,
     ) -> Result<(Manifest, Tree, Prefix)> {
-        let (manifest, fetched, prefix) = self.listing(id, prefix_bytes, transfer).await?;
+        let (manifest, fetched, prefix) = self.listing(KnownPages::new(), id, prefix_bytes, transfer).await?;
         let key = self.clone();
         blocking(move || key.valid_tree(&manifest, fetched).map(|tree| (manifest, tree, prefix))).await
     }
 
     pub(crate) async fn catalog(&self, id: SaveId, transfer: &Transfer) -> Result<(Manifest, Catalog)> {
-        let (manifest, fetched, _) = self.listing(id, FIRST_READ_BYTES, transfer).await?;
+        let (manifest, fetched, _) = self.listing(KnownPages::new(), id, FIRST_READ_BYTES, transfer).await?;
         let key = self.clone();
         blocking(move || {
             let catalog = match fetched {

@@ -100,7 +100,7 @@ impl<'a> BackupRun<'a> {
         checkpoints: &BTreeMap<String, Save>,
     ) -> Result<Option<u64>> {
         let mut kept = self.backup.recorded(key);
-        let has_head = |kept: &KeptSaves| kept.head().is_some_and(|it| it.save.id == head.id);
+        let has_head = |kept: &KeptSaves| kept.head_id() == Some(head.id);
         let set_aside = |kept: &KeptSaves| kept.saves.iter().filter(|it| it.is_set_aside()).count();
         let set_aside_before = set_aside(&kept);
         let mut copied = None;
@@ -239,7 +239,7 @@ impl<'a> BackupRun<'a> {
         let source = self.source.store.key(namespace, name);
         let read = key.read_saves(kept.saves.iter().map(|it| it.save.id).collect(), Some(&source)).await?;
         self.report.lock().repaired_objects += read.repaired_objects;
-        let head = kept.head().map(|head| head.save.id);
+        let head = kept.head_id();
         for it in kept.saves.iter_mut().rev() {
             let id = it.save.id;
             let was_whole = it.damage.is_none();
@@ -265,6 +265,7 @@ impl<'a> BackupRun<'a> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
         let checked_ms = std::mem::replace(&mut index.controllers_checked_ms, self.now.clock_ms);
+        let problems = &mut self.report.get_mut().problems;
         let mut damaged = Vec::new();
         if self.settings.reads_all {
             let mut others = store.controller_backups().await?;
@@ -272,10 +273,7 @@ impl<'a> BackupRun<'a> {
             for number in others {
                 if let Err(why) = finding(store.get_controller_backup(number, std::io::sink()).await)? {
                     damaged.push(number);
-                    self.report
-                        .get_mut()
-                        .problems
-                        .push(format!("a backup of the controllers is lost: {why}"));
+                    problems.push(format!("a backup of the controllers is lost: {why}"));
                 }
             }
         }
@@ -291,10 +289,7 @@ impl<'a> BackupRun<'a> {
                 generation.controllers = None;
                 damaged.push(number);
                 let number = generation.number;
-                self.report
-                    .get_mut()
-                    .problems
-                    .push(format!("generation {number} has lost its backup of the controllers: {why}"));
+                problems.push(format!("generation {number} has lost its backup of the controllers: {why}"));
             }
         }
         Ok(damaged)

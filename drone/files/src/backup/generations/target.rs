@@ -12,7 +12,7 @@ use crate::transfer::disk::remove_tree;
 use crate::transfer::history::{marked_deletion, saves_in};
 use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
 const INDEX_COPIES: [u8; 2] = [1, 2];
@@ -171,10 +171,8 @@ impl Backup {
     pub async fn verify_rest(&self, keys: &[KeyStore]) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.index_damage.clone());
         let generations = self.generations();
-        let mut numbers = self.store.controller_backups().await?;
+        let mut numbers = BTreeSet::from_iter(self.store.controller_backups().await?);
         numbers.extend(generations.iter().filter_map(|generation| generation.controllers));
-        numbers.sort_unstable();
-        numbers.dedup();
         for number in numbers {
             problems.extend(finding(self.store.get_controller_backup(number, std::io::sink()).await)?.err());
         }

@@ -75,9 +75,9 @@ impl IndexMut<Id> for Mirror {
     }
 }
 
-impl Mirror {
+impl Default for Mirror {
     /// Creates a mirror with a placeholder for the root.
-    pub(super) fn new() -> Self {
+    fn default() -> Self {
         Self {
             inodes: vec![Mirrored::new((0, 0), Stamp::none())],
             free: Vec::new(),
@@ -89,7 +89,9 @@ impl Mirror {
             directory_links: 0,
         }
     }
+}
 
+impl Mirror {
     pub fn entries(&self) -> usize {
         self.children.len()
     }

@@ -100,6 +100,7 @@ impl Changes {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Tracker {
     dir: PathBuf,
     exclude: Exclude,
@@ -136,31 +137,7 @@ pub(crate) struct Tracker {
 
 impl Tracker {
     pub fn new(dir: &Path, exclude: Exclude, pool: Option<WatchPool>) -> Self {
-        Self {
-            dir: dir.to_owned(),
-            exclude,
-            pool,
-            has_trusted_times: false,
-            has_fine_times: None,
-            direct_writes: DirectWrites::default(),
-            mirror: Mirror::new(),
-            changes: Changes::default(),
-            baseline: None,
-            is_first_scan: false,
-            watches: None,
-            candidates: [ROOT].into(),
-            tasks: BTreeSet::new(),
-            later: BTreeSet::new(),
-            renamed_in: BTreeSet::new(),
-            relinks: 0,
-            moves: 0,
-            operations: 0,
-            purpose: Purpose::Update,
-            has_many_candidates: false,
-            has_overflowed: false,
-            is_refused: false,
-            shortage: None,
-        }
+        Self { dir: dir.to_owned(), exclude, pool, candidates: [ROOT].into(), ..Self::default() }
     }
 
     pub fn restart(&mut self) {

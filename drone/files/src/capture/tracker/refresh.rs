@@ -17,11 +17,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 /// A callback that runs before each task. An error interrupts the refresh.
 pub(crate) type Pace<'a> = &'a mut dyn FnMut() -> Result<()>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Detect whether anything has changed, and stop at the first change.
     Scan,
     /// Find all changes.
+    #[default]
     Update,
     /// Find all changes, while the processes that write the files are paused or gone.
     Stop,
