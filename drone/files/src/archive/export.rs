@@ -110,8 +110,7 @@ fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
         for &entry in children.iter().take_while(|&&entry| tree.parent(entry) == dir) {
             match tree.node(entry).kind {
                 Kind::Directory => remaining.push(entry),
-                _ => order
-                    .push((entry, *first[tree.entries[entry as usize].node as usize].get_or_insert(entry))),
+                _ => order.push((entry, *first[tree.node_index(entry)].get_or_insert(entry))),
             }
         }
     }
@@ -120,7 +119,7 @@ fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
 
 /// Returns the extents to write after an entry's header. A hard link to an earlier entry has none.
 fn extents_of(tree: &Tree, entry: u32, first: u32) -> &[FileExtent] {
-    if entry == first { tree.extents_of(tree.entries[entry as usize].node) } else { &[] }
+    if entry == first { tree.extents_of(entry) } else { &[] }
 }
 
 fn data_len(extents: &[FileExtent]) -> u64 {

@@ -19,7 +19,7 @@ pub(crate) fn import(
     packer: &mut Packer,
     inventory: &mut Inventory,
 ) -> Result<Tree> {
-    let mut whole = Tree::empty(now_ms);
+    let mut tree = Tree::empty(now_ms);
     let mut data_bytes = 0;
     let mut reader = TarReader::new(open_archive(from)?);
     let mut index = Index::default();
@@ -27,7 +27,6 @@ pub(crate) fn import(
     while let Some(member) = reader.next_member()? {
         // Count a long name as several entries in the memory budget.
         (0..=(member.path.len() + member.target.len()) / 64).try_for_each(|_| packer.grow(0))?;
-        let tree = &mut whole;
         let refuse = |why: &str| invalid(format_args!("the member {} {why}", shown(&member.path)));
         let kind = match member.entry_type {
             // Old archives mark a directory only by a trailing slash.
@@ -57,7 +56,7 @@ pub(crate) fn import(
                 None => {
                     let implied = Node { uid: node.uid, gid: node.gid, ..Node::directory(0o755, now_ms) };
                     let implied = tree.add_node(implied, b"")?;
-                    index.set(tree, parent, name, implied)?
+                    index.set(&mut tree, parent, name, implied)?
                 }
             };
         }
@@ -76,13 +75,12 @@ pub(crate) fn import(
             let target =
                 names.and_then(|names| names.iter().try_fold(ROOT, |dir, name| index.get(dir, name)));
             let target = target.filter(|&entry| tree.node(entry).kind != Kind::Directory);
-            tree.entries
-                [target.ok_or_else(|| refuse("is a hard link to no earlier file of the archive"))? as usize]
-                .node
+            let target = target.ok_or_else(|| refuse("is a hard link to no earlier file of the archive"))?;
+            tree.entries[target as usize].node
         } else {
             tree.add_node(node, if kind == Kind::Symlink { &member.target } else { b"" })?
         };
-        index.set(tree, parent, name.unwrap_or_default(), number)?;
+        index.set(&mut tree, parent, name.unwrap_or_default(), number)?;
         if kind == Kind::File && !is_link {
             read_blocks(&mut reader, &member, |position, data| {
                 if is_zeros(data) {
@@ -99,9 +97,9 @@ pub(crate) fn import(
     if is_first {
         return Err(invalid("it has no file, directory or link; `holdfast files delete` empties a key"));
     }
-    let first_entries = whole.first_entries();
-    whole.extents.retain(|it| first_entries[it.node as usize].is_some());
-    Ok(whole)
+    let first_entries = tree.first_entries();
+    tree.extents.retain(|it| first_entries[it.node as usize].is_some());
+    Ok(tree)
 }
 
 /// Indexes entries by a hash of their directory and name, to avoid a second copy of the names.

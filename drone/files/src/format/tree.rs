@@ -175,12 +175,17 @@ impl Tree {
         self.text(self.entries[entry as usize].name)
     }
 
+    /// Returns the index of the entry's node in [`Self::nodes`].
+    pub fn node_index(&self, entry: u32) -> usize {
+        self.entries[entry as usize].node as usize
+    }
+
     pub fn node(&self, entry: u32) -> &Node {
-        &self.nodes[self.entries[entry as usize].node as usize]
+        &self.nodes[self.node_index(entry)]
     }
 
     pub fn target(&self, entry: u32) -> &[u8] {
-        self.text(self.targets[self.entries[entry as usize].node as usize])
+        self.text(self.targets[self.node_index(entry)])
     }
 
     pub fn parent(&self, entry: u32) -> u32 {
@@ -210,8 +215,9 @@ impl Tree {
         first
     }
 
-    /// Returns the extents of `node`. `self.extents` must be sorted by node.
-    pub fn extents_of(&self, node: u32) -> &[FileExtent] {
+    /// Returns the extents of the entry's node. `self.extents` must be sorted by node.
+    pub fn extents_of(&self, entry: u32) -> &[FileExtent] {
+        let node = self.entries[entry as usize].node;
         let from = &self.extents[self.extents.partition_point(|it| it.node < node)..];
         &from[..from.partition_point(|it| it.node == node)]
     }

@@ -113,8 +113,7 @@ fn contents_of(pages: &Pages) -> Option<KnownPages> {
 
 /// Returns the positions and hashes of a file's chunks. The tree's extents must be sorted by node.
 fn content(tree: &Tree, entry: u32) -> impl Iterator<Item = (u64, Hash)> {
-    let extents = tree.extents_of(tree.entries[entry as usize].node);
-    extents.iter().map(|FileExtent { extent, .. }| (extent.position, extent.chunk.hash))
+    tree.extents_of(entry).iter().map(|FileExtent { extent, .. }| (extent.position, extent.chunk.hash))
 }
 
 /// Reuses files and chunks of an [`EarlierCheckout`]. The methods return `None` on a cache miss.

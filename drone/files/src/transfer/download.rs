@@ -142,17 +142,10 @@ impl Target {
         let dir = cursor.directory(tree, tree.parent(entry))?;
         let name = tree.name(entry);
         let node = tree.node(entry);
-        if let Some(first) =
-            self.first_entries[tree.entries[entry as usize].node as usize].filter(|&first| first != entry)
-        {
+        if let Some(first) = self.first_entries[tree.node_index(entry)].filter(|&first| first != entry) {
             let mut other = Cursor::new(&self.root);
-            return fs::linkat(
-                other.directory(tree, tree.parent(first))?,
-                tree.name(first),
-                dir,
-                name,
-                AtFlags::empty(),
-            );
+            let first_dir = other.directory(tree, tree.parent(first))?;
+            return fs::linkat(first_dir, tree.name(first), dir, name, AtFlags::empty());
         }
         match node.kind {
             Kind::Directory => fs::mkdirat(dir, name, Mode::RWXU),
@@ -171,7 +164,7 @@ impl Target {
         let mut earlier = earlier.reader();
         let mut is_linked = vec![false; tree.nodes.len()];
         self.each_entry(1..tree.entries.len() as u32, |target, cursor, entry| {
-            let node = tree.entries[entry as usize].node as usize;
+            let node = tree.node_index(entry);
             let dir = cursor.directory(tree, tree.parent(entry))?;
             if target.first_entries[node] == Some(entry) && earlier.link(tree, entry, dir).is_some() {
                 is_linked[node] = true;

@@ -105,8 +105,7 @@ impl Catalog {
     /// Builds a catalog from a validated tree of format 1.
     pub fn of_tree(tree: &Tree, slots: &Slots) -> Result<Self> {
         let mut catalog = Self { inventory: Inventory::new(slots), ..Self::default() };
-        let node_of = |entry: u32| tree.entries[entry as usize].node;
-        let id_of = |entry: u32| if entry == ROOT { ROOT_ID } else { SavedId::from(node_of(entry)) + 1 };
+        let id_of = |entry: u32| if entry == ROOT { ROOT_ID } else { tree.node_index(entry) as SavedId + 1 };
         let mut entries: Vec<u32> = (0..tree.entries.len() as u32).collect();
         entries.sort_by_key(|&entry| (id_of(entry), id_of(tree.parent(entry)), tree.name(entry)));
         for names in entries.chunk_by(|&a, &b| id_of(a) == id_of(b)) {
@@ -115,7 +114,7 @@ impl Catalog {
                 node: *tree.node(names[0]),
                 target: tree.target(names[0]).to_vec(),
                 links: names.iter().filter(|&&entry| entry != ROOT).map(link).collect(),
-                extents: tree.extents_of(node_of(names[0])).iter().map(|it| it.extent).collect(),
+                extents: tree.extents_of(names[0]).iter().map(|it| it.extent).collect(),
             };
             catalog.set(id_of(names[0]), Some(record))?;
         }
@@ -170,7 +169,7 @@ impl TreeBuilder {
         // This loop ends even if the links form a cycle, since `add_entry` fails at the tree's size limit.
         let mut remaining = vec![ROOT];
         while let Some(dir) = remaining.pop() {
-            let id = ids[tree.entries[dir as usize].node as usize];
+            let id = ids[tree.node_index(dir)];
             let from = &links[links.partition_point(|link| link.0 < id)..];
             for (_, node, name) in from.iter().take_while(|link| link.0 == id) {
                 let entry = tree.add_entry(dir, name, *node).map_err(|_| TOO_LARGE)?;
