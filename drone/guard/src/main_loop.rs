@@ -10,7 +10,7 @@ use crate::freezer::Freezer;
 use crate::job::GracePeriod;
 use crate::launch::{Launch, check_deadline};
 use crate::log::log_line;
-use crate::output::{BACKED_UP_POLL_MS, Output, both};
+use crate::output::{BACKED_UP_POLL_MS, Output};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
 use crate::precedence;
 use crate::processes;
@@ -86,8 +86,7 @@ fn run(streams: Streams) -> io::Result<()> {
         return container::guard(arm, target, &mut input, stops);
     }
     let commands = Commands::bind(&arm);
-    let mut children = SigSet::empty();
-    children.add(Signal::SIGCHLD);
+    let children = SigSet::from(Signal::SIGCHLD);
     let signals = SignalFd::with_flags(&children, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
@@ -337,8 +336,7 @@ impl Guard {
                 // Let the backend's user reopen the pipe as `/dev/stdout`.
                 fchmod(&output, Mode::S_IRUSR | Mode::S_IWUSR | Mode::S_IWGRP | Mode::S_IWOTH)?;
             }
-            let (stdout, stderr) = both(output)?;
-            command.stdout(stdout).stderr(stderr);
+            command.stdout(output.try_clone()?).stderr(output);
         }
         command.envs(&self.arm.env);
         Ok(command)
