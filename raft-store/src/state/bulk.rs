@@ -1,11 +1,11 @@
 //! Bulk access to the state: reading it for a backup, and writing it for a restore.
 
-use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf, read_error};
+use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf, decode_applied, decode_membership, read_error};
 use super::handle::StateHandle;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, StoredMembership};
 use crate::system::files::io_error;
-use holdfast_tables::codec::{decode, encode};
+use holdfast_tables::codec::encode;
 use holdfast_tables::{ReadState, Row, StateError, Table};
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 use std::io;
@@ -71,12 +71,8 @@ impl Frozen<'_> {
 
     /// Returns the log id of the last applied entry, and the membership at that entry.
     pub fn applied(&self) -> Result<(Option<LogId>, StoredMembership), StateError> {
-        let applied = self.get(Table::Meta, KEY_APPLIED)?.map(|b| decode::<WireLogId>(&b)).transpose()?;
-        let membership = match self.get(Table::Meta, KEY_MEMBERSHIP)? {
-            Some(bytes) => decode::<WireStoredMembership>(&bytes)?.try_into()?,
-            None => StoredMembership::default(),
-        };
-        Ok((applied.map(Into::into), membership))
+        let applied = decode_applied(self.get(Table::Meta, KEY_APPLIED)?)?;
+        Ok((applied, decode_membership(self.get(Table::Meta, KEY_MEMBERSHIP)?)?))
     }
 }
 

@@ -1,6 +1,7 @@
 //! One database of the state, overlaid by the latest commits in memory ([`crate::state::write_buffer`]).
 
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
+use crate::raft::types::{LogId, StoredMembership};
 use crate::rocksdb::database::Database;
 use crate::rocksdb::options::{column_family_options, db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
@@ -12,7 +13,7 @@ use crate::state::write_buffer::{Layer, Layers};
 use crate::system::files::{io_error, make_dir_atomically, remove_dir_if_there};
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::{may_wait_for_disk, offload_disk_work};
-use holdfast_tables::codec::encode;
+use holdfast_tables::codec::{decode, encode};
 use holdfast_tables::{StateError, Table};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rocksdb::{
@@ -34,6 +35,17 @@ const ARENA_BLOCK_BYTES: usize = 128 << 10;
 pub const KEY_APPLIED: &[u8] = b"applied";
 /// The row of `meta` with the membership at the last applied entry.
 pub const KEY_MEMBERSHIP: &[u8] = b"membership";
+
+/// Decodes the row [`KEY_APPLIED`], which is missing until an entry is applied.
+pub fn decode_applied(row: Option<Vec<u8>>) -> Result<Option<LogId>, StateError> {
+    row.map(|row| decode::<WireLogId>(&row).map(LogId::from)).transpose()
+}
+
+/// Decodes the row [`KEY_MEMBERSHIP`]. A missing row stands for the empty membership.
+pub fn decode_membership(row: Option<Vec<u8>>) -> Result<StoredMembership, StateError> {
+    let Some(row) = row else { return Ok(StoredMembership::default()) };
+    decode::<WireStoredMembership>(&row)?.try_into()
+}
 
 pub fn read_error(error: impl std::fmt::Display) -> StateError {
     StateError::Read(error.to_string())

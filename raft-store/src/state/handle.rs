@@ -4,11 +4,12 @@
 //! The directories are described in [`crate::state::directory`].
 
 use super::activity::Activity;
-use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, OpenDb, cf, read_error};
+use super::database::{
+    KEY_APPLIED, KEY_MEMBERSHIP, OpenDb, cf, decode_applied, decode_membership, read_error,
+};
 use super::directory::{POINTER, tidy};
 use super::read_only::read_meta;
 use super::write_buffer::merge_over;
-use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::rocksdb::health::{background_errors, check_tables, scrub_table, with_damaged_table};
 use crate::state::format_file;
@@ -18,7 +19,7 @@ use crate::system::files::{
 };
 use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
-use holdfast_tables::codec::{check_level, decode};
+use holdfast_tables::codec::check_level;
 use holdfast_tables::{ReadState, Row, StateError, Table, Writes, format_level, row_keys};
 use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
@@ -158,12 +159,11 @@ impl StateHandle {
             |key| current.db.get_cf(meta, key).map_err(|e| read_error(with_damaged_table(&current.db, e)));
         let applied = match applied {
             Some(applied) => Some(applied),
-            None => get(KEY_APPLIED)?.map(|b| decode::<WireLogId>(&b)).transpose()?.map(Into::into),
+            None => decode_applied(get(KEY_APPLIED)?)?,
         };
         let membership = match (membership, get(KEY_MEMBERSHIP)?) {
             (Some(membership), _) => membership.clone(),
-            (None, Some(bytes)) => decode::<WireStoredMembership>(&bytes)?.try_into()?,
-            (None, None) => StoredMembership::default(),
+            (None, row) => decode_membership(row)?,
         };
         Ok((applied, membership))
     }
@@ -227,7 +227,7 @@ impl StateHandle {
             Some(applied) => Some(applied),
             None => {
                 let row = snapshot.get_cf(cf(&current.db, Table::Meta)?, KEY_APPLIED).map_err(read_error)?;
-                row.map(|row| decode::<WireLogId>(&row)).transpose()?.map(Into::into)
+                decode_applied(row)?
             }
         };
         let bound = Some(bound).filter(|bound| current.bounds.still_holds(bound));
@@ -426,6 +426,7 @@ impl ReadState for DatedState<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::encoding::WireLogId;
     use std::time::Instant;
 
     #[test]

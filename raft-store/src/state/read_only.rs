@@ -1,8 +1,7 @@
 //! Read-only access to databases that are not otherwise open.
 
-use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf};
-use crate::raft::encoding::{WireLogId, WireStoredMembership};
-use crate::raft::types::{SnapshotMeta, StoredMembership};
+use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf, decode_applied, decode_membership};
+use crate::raft::types::SnapshotMeta;
 use crate::rocksdb::database::Database;
 use crate::rocksdb::health::{check_tables, scrub_table, with_damaged_table};
 use crate::rocksdb::open_files;
@@ -11,7 +10,6 @@ use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::system::files::io_error;
 use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_tables::Table;
-use holdfast_tables::codec::decode;
 use rocksdb::{DB, Options};
 use std::io;
 use std::path::Path;
@@ -33,18 +31,10 @@ pub fn open_read_only(dir: &Path) -> io::Result<Database> {
 pub fn read_meta(dir: &Path) -> io::Result<SnapshotMeta> {
     let db = open_read_only(dir)?;
     let meta = cf(&db, Table::Meta).map_err(io_error)?;
-    let applied = db
-        .get_cf(meta, KEY_APPLIED)
-        .map_err(|e| with_damaged_table(&db, e))?
-        .map(|b| decode::<WireLogId>(&b).map_err(io_error))
-        .transpose()?;
-    let last_membership = match db.get_cf(meta, KEY_MEMBERSHIP).map_err(|e| with_damaged_table(&db, e))? {
-        Some(bytes) => {
-            decode::<WireStoredMembership>(&bytes).and_then(StoredMembership::try_from).map_err(io_error)?
-        }
-        None => StoredMembership::default(),
-    };
-    Ok(SnapshotMeta { last_log_id: applied.map(Into::into), last_membership })
+    let get = |key: &[u8]| db.get_cf(meta, key).map_err(|e| with_damaged_table(&db, e));
+    let last_log_id = decode_applied(get(KEY_APPLIED)?).map_err(io_error)?;
+    let last_membership = decode_membership(get(KEY_MEMBERSHIP)?).map_err(io_error)?;
+    Ok(SnapshotMeta { last_log_id, last_membership })
 }
 
 /// Reads the whole database in `dir` to verify every checksum. It must not be open elsewhere.
@@ -60,6 +50,7 @@ pub fn scrub_dir(dir: &Path, mut pause: impl FnMut() -> bool) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::encoding::WireLogId;
     use crate::state::database::OpenDb;
     use crate::state::handle::StateHandle;
     use crate::state::memory::StateMemory;
