@@ -8,7 +8,7 @@
 //! block is followed by a compression byte and a four-byte checksum, which also depends on the offset. Later
 //! formats are skipped, since they have their own checksums.
 
-use crate::rocksdb::wal_check::Damage;
+use crate::system::files::damage;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -93,22 +93,20 @@ struct Table<'a> {
 }
 
 impl Table<'_> {
-    fn damaged(&self, what: impl Into<String>) -> io::Error {
-        Damage { file: self.path.to_owned(), what: what.into() }.into()
-    }
-
     /// Reads a block, and fails if its checksum does not match.
     fn block(&self, name: &str, offset: u64, size: u64) -> io::Result<Vec<u8>> {
         let end = offset.checked_add(size).and_then(|end| end.checked_add(TRAILER_BYTES as u64));
         if size > BLOCK_BYTES_MAX || end.is_none_or(|end| end > self.footer_at) {
-            return Err(self.damaged(format!("its {name} can't be at offset {offset} with {size} bytes")));
+            let what = format!("its {name} can't be at offset {offset} with {size} bytes");
+            return Err(damage(self.path, what));
         }
         let mut content = vec![0; size as usize + TRAILER_BYTES];
         self.file.read_exact_at(&mut content, offset)?;
         let trailer = content.split_off(size as usize);
         let found = checksum(&content, trailer[0]).wrapping_add(offset_salt(self.base, offset));
         if word(&trailer, 1) != Some(found) {
-            return Err(self.damaged(format!("the checksum of its {name} at offset {offset} does not match")));
+            let what = format!("the checksum of its {name} at offset {offset} does not match");
+            return Err(damage(self.path, what));
         }
         Ok(content)
     }
@@ -116,7 +114,7 @@ impl Table<'_> {
 
 /// Checks the metadata of a table file. An `InvalidData` error names the file and the corrupt block.
 pub fn check_table(path: &Path) -> io::Result<()> {
-    let damaged = |what: &str| io::Error::from(Damage { file: path.to_owned(), what: what.to_owned() });
+    let damaged = |what: &str| damage(path, what);
     let file = File::open(path)?;
     let footer_at = file.metadata()?.len().checked_sub(FOOTER_BYTES as u64);
     let Some(footer_at) = footer_at else { return Err(damaged("it is too short for a table")) };
@@ -144,10 +142,10 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     let table = Table { path, file, footer_at, base };
     let metaindex_at = footer_at.checked_sub(metaindex_bytes + TRAILER_BYTES as u64);
     let Some(metaindex_at) = metaindex_at else {
-        return Err(table.damaged("its metaindex would begin before the file"));
+        return Err(damaged("its metaindex would begin before the file"));
     };
     let metaindex = table.block("metaindex", metaindex_at, metaindex_bytes)?;
-    let Some(blocks) = listed(&metaindex) else { return Err(table.damaged("its metaindex can't be read")) };
+    let Some(blocks) = listed(&metaindex) else { return Err(damaged("its metaindex can't be read")) };
     for (name, offset, size) in blocks {
         table.block(&name, offset, size)?;
     }

@@ -20,11 +20,12 @@
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.
 
+use crate::system::files::{damage, if_there};
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const BLOCK: usize = 32 * 1024;
 const HEADER: usize = 7;
@@ -46,19 +47,6 @@ const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 /// The types of metadata records: user-defined timestamps, and the predecessor of a WAL.
 const DESCRIPTIONS: [u8; 2] = [10, 130];
-
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{} is damaged: {what}", .file.display())]
-pub struct Damage {
-    pub file: PathBuf,
-    pub what: String,
-}
-
-impl From<Damage> for io::Error {
-    fn from(damage: Damage) -> Self {
-        Self::new(io::ErrorKind::InvalidData, damage.to_string())
-    }
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Found {
@@ -291,10 +279,6 @@ fn is_one_sync(before: &[u8], records: &[&[u8]], bytes: usize) -> bool {
         && bytes <= bytes_max
 }
 
-fn damage(file: &Path, what: impl Into<String>) -> Damage {
-    Damage { file: file.to_owned(), what: what.into() }
-}
-
 /// How [`check`] handles a file that ends within a record.
 #[derive(PartialEq)]
 enum TornEnd {
@@ -313,7 +297,7 @@ fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, torn_end: Tor
             writable.set_len(at as u64)?;
             writable.sync_all()
         }
-        Found::Torn(at) => Err(damage(file, format!("it ends within the record at offset {at}")).into()),
+        Found::Torn(at) => Err(damage(file, format!("it ends within the record at offset {at}"))),
     }
 }
 
@@ -330,10 +314,7 @@ pub fn damaged_manifest(dir: &Path) -> Option<io::Error> {
 pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let mut wals = Vec::new();
     let (mut tables, mut manifests) = (false, false);
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
+    let Some(entries) = if_there(fs::read_dir(dir))? else { return Ok(()) };
     for entry in entries {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
@@ -350,13 +331,13 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         // `CURRENT` may be missing if the first start was interrupted after it wrote only a manifest.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if tables || !wals.is_empty() {
-                Err(damage(&current, "it is missing, though the database is there").into())
+                Err(damage(&current, "it is missing, though the database is there"))
             } else {
                 Ok(())
             };
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(damage(&current, "it is not text").into());
+            return Err(damage(&current, "it is not text"));
         }
         Err(error) => return Err(error),
     };
@@ -364,21 +345,19 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         name.strip_prefix("MANIFEST-").is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
     });
     let Some(named) = named else {
-        return Err(damage(&current, format!("it holds {manifest:?}, not the name of a manifest")).into());
+        return Err(damage(&current, format!("it holds {manifest:?}, not the name of a manifest")));
     };
     let manifest = dir.join(named);
     if !manifest.try_exists()? {
         let also = if manifests { ", though there are others" } else { "" };
-        return Err(damage(&manifest, format!("it is missing{also}; CURRENT names it")).into());
+        return Err(damage(&manifest, format!("it is missing{also}; CURRENT names it")));
     }
     restore_lost_bits(&manifest)?;
     check(&manifest, examine_manifest, TornEnd::Truncate)?;
     if wals.is_empty()
         && named.trim_start_matches("MANIFEST-").parse::<u64>().is_ok_and(|n| n > FIRST_MANIFEST)
     {
-        return Err(
-            damage(&dir.join("*.log"), "there is no write-ahead log; every open database has one").into()
-        );
+        return Err(damage(&dir.join("*.log"), "there is no write-ahead log; every open database has one"));
     }
     if wal == Wal::Synced {
         wals.last().map_or(Ok(()), |(_, file)| restore_lost_bits(file))?;

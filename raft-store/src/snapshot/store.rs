@@ -9,11 +9,11 @@
 //! ```
 
 use crate::raft::types::SnapshotMeta;
-use crate::rocksdb::wal_check::{Damage, damaged_manifest};
+use crate::rocksdb::wal_check::damaged_manifest;
 use crate::snapshot::partial::is_incoming;
 use crate::snapshot::transfers::Transfers;
 use crate::state::read_only::read_meta;
-use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir};
+use crate::system::files::{damage, remove_dir_if_there, remove_entry, sync_dir};
 use crate::system::raft_thread::offload_disk_work;
 use parking_lot::Mutex;
 use std::io;
@@ -125,7 +125,7 @@ impl Snapshots {
                         "it holds the state as of index {index}, not of the one it is named by: records are lost from {}",
                         record_files(&path)?.join(" or ")
                     );
-                    return Err(Damage { file: path, what }.into());
+                    return Err(damage(&path, what));
                 }
                 Some((meta, Arc::new(SnapshotDir { path, replaced: AtomicBool::new(false) })))
             }

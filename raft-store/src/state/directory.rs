@@ -6,17 +6,12 @@
 //! state/db-8/             being built from a snapshot, or left over from a crash (deleted at start)
 //! ```
 
-use crate::rocksdb::wal_check::Damage;
-use crate::system::files::{remove_dir_if_there, sync_dir};
+use crate::system::files::{damage, remove_dir_if_there, sync_dir};
 use std::io;
 use std::path::Path;
 
 /// The file that holds the number of the current database.
 pub const POINTER: &str = "CURRENT-STATE";
-
-fn damaged(file: &Path, what: String) -> io::Error {
-    Damage { file: file.to_owned(), what }.into()
-}
 
 /// Returns the numbers of the non-empty database directories in `root`.
 fn databases(root: &Path) -> io::Result<Vec<u64>> {
@@ -44,13 +39,13 @@ pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
         Ok(text) => text
             .trim()
             .parse::<u64>()
-            .map_err(|_| damaged(&pointer, format!("it holds {text:?}, not a number")))?,
+            .map_err(|_| damage(&pointer, format!("it holds {text:?}, not a number")))?,
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(damaged(&pointer, "it is not text".to_owned()));
+            return Err(damage(&pointer, "it is not text"));
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return match there.first() {
-                Some(other) => Err(damaged(&pointer, format!("it is missing, though there is db-{other}"))),
+                Some(other) => Err(damage(&pointer, format!("it is missing, though there is db-{other}"))),
                 None => Ok(None),
             };
         }
@@ -58,7 +53,7 @@ pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
     };
     // Allow a missing `db-1`: the first start may have been interrupted after it wrote the pointer.
     if !there.contains(&number) && (number != 1 || !there.is_empty()) {
-        return Err(damaged(&pointer, format!("it names db-{number}, which is not there (but {there:?})")));
+        return Err(damage(&pointer, format!("it names db-{number}, which is not there (but {there:?})")));
     }
     // Delete the other databases, which were never made current or were replaced.
     for entry in std::fs::read_dir(root)? {

@@ -2,12 +2,18 @@
 
 use crate::system::raft_thread::may_wait_for_disk;
 use atomic_write_file::AtomicWriteFile;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::Path;
 
-pub fn io_error(error: impl std::fmt::Display) -> io::Error {
+pub fn io_error(error: impl Display) -> io::Error {
     io::Error::other(error.to_string())
+}
+
+/// Returns an `InvalidData` error that names a corrupt `file`.
+pub fn damage(file: &Path, what: impl Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {what}", file.display()))
 }
 
 pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
