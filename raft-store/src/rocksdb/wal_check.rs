@@ -156,17 +156,11 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
     let payload = &rest[HEADER..rest.len().min(block_end - at)];
     let mut running = crc32c::crc32c(&header[6..]);
-    for (len, byte) in payload.iter().enumerate() {
+    for len in 0..=payload.len() {
         if masked_crc(running, &[]) == crc && header[6] != 0 {
             return Err(format!("the length of the record at offset {record} is wrong; {len} would fit"));
         }
-        running = crc32c::crc32c_append(running, &[*byte]);
-    }
-    if masked_crc(running, &[]) == crc && header[6] != 0 {
-        return Err(format!(
-            "the length of the record at offset {record} is wrong; {} would fit",
-            payload.len()
-        ));
+        running = crc32c::crc32c_append(running, payload.get(len..=len).unwrap_or_default());
     }
     Ok(Found::Torn(record))
 }
