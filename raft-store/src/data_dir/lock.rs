@@ -6,9 +6,8 @@ use crate::state::format_file;
 use crate::system::files::sync_parent;
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Once;
 
 /// The marker file that exists while a restore is writing the data directory.
@@ -36,10 +35,7 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     }
     let path = dir.join("LOCK");
     let file = File::create(&path).map_err(storage("creating the lock file", &path))?;
-    // SAFETY: the descriptor is open for the length of the call.
-    if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
-        return Err(OpenError::Locked(PathBuf::from(dir)));
-    }
+    file.try_lock().map_err(|_| OpenError::Locked(dir.to_owned()))?;
     Ok(file)
 }
 

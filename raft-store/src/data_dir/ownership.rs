@@ -1,5 +1,6 @@
 //! Gives restored files to the owner of the data directory, since root often restores for another user.
 
+use nix::unistd::geteuid;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, lchown};
@@ -27,8 +28,7 @@ impl Owner {
 
     /// Changes the owner of `path` recursively. Does nothing unless this process runs as root.
     pub fn take(self, path: &Path) -> io::Result<()> {
-        // SAFETY: it only reads the user id of this process.
-        if self.uid == 0 || unsafe { libc::geteuid() } != 0 {
+        if self.uid == 0 || !geteuid().is_root() {
             return Ok(());
         }
         lchown(path, Some(self.uid), Some(self.gid))?;

@@ -1,5 +1,7 @@
 //! Divides the limit on open files between a replica and the rest of its process.
 
+use nix::sys::resource::{Resource, getrlimit};
+
 /// Each database's open table files may use 1/32 of the process's limit on open files.
 const TABLES_FRACTION: u64 = 32;
 /// The bounds on a database's open table files. The minimum is RocksDB's. A file holds up to 64 MiB of the
@@ -19,10 +21,7 @@ const PEERS_MAX: u64 = 256;
 const OTHERS: u64 = 32;
 
 pub fn limit() -> u64 {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the kernel fills in a structure that we own.
-    let code = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) };
-    if code == 0 { limit.rlim_cur } else { 1024 }
+    getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(soft, _)| soft)
 }
 
 fn tables(limit: u64) -> u64 {

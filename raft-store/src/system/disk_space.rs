@@ -1,10 +1,9 @@
 //! Free space of a file system, and whether it accepts writes.
 
 use crate::system::raft_thread::may_wait_for_disk;
-use std::ffi::CString;
+use nix::sys::statvfs::statvfs;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 pub const DISK_RESERVE_BYTES_DEFAULT: u64 = 64 << 20;
@@ -20,17 +19,8 @@ const TRIAL_BYTES: usize = 1 << 20;
 #[track_caller]
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     may_wait_for_disk();
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    // SAFETY: all zeroes is a valid statvfs; the path ends with a zero byte; the kernel fills in what we own.
-    let (code, stat) = unsafe {
-        let mut stat: libc::statvfs = std::mem::zeroed();
-        (libc::statvfs(path.as_ptr(), &raw mut stat), stat)
-    };
-    if code != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    #[allow(clippy::useless_conversion, clippy::unnecessary_cast, reason = "their types differ by platform")]
-    Ok((stat.f_bavail as u64).saturating_mul(stat.f_frsize as u64))
+    let disk = statvfs(path)?;
+    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
 }
 
 /// Returns true if an error says that the file system is read-only. RocksDB passes errors on as text.

@@ -6,8 +6,9 @@ use futures::SinkExt;
 use futures::stream::SplitSink;
 use holdfast_tables::codec::encode;
 use holdfast_tls::Stream;
+use socket2::{SockRef, TcpKeepalive};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::RawFd;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
@@ -59,31 +60,17 @@ pub async fn write_queued(
 pub fn set_options(stream: &TcpStream) {
     // Disable Nagle's algorithm. A failure only costs latency.
     let _ = stream.set_nodelay(true);
-    keep_alive(stream);
+    if let Err(error) = keep_alive(stream) {
+        tracing::debug!(%error, "a socket option can't be set; a vanished peer is noticed later");
+    }
 }
 
 /// Enables TCP keepalive and a send timeout, so that a vanished peer does not hold a connection forever.
-fn keep_alive(stream: &TcpStream) {
-    let set = |level: libc::c_int, name: libc::c_int, value: libc::c_int| {
-        // SAFETY: the descriptor is open, and the option's value is a c_int that outlives the call.
-        let code = unsafe {
-            libc::setsockopt(
-                stream.as_raw_fd(),
-                level,
-                name,
-                (&raw const value).cast(),
-                size_of::<libc::c_int>() as libc::socklen_t,
-            )
-        };
-        if code != 0 {
-            tracing::debug!(name, "a socket option can't be set; a vanished peer is noticed later");
-        }
-    };
-    set(libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1);
-    set(libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, 10);
-    set(libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3);
-    set(libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 3);
-    set(libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 15_000);
+fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    let probes = TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(3));
+    socket.set_tcp_keepalive(&probes.with_retries(3))?;
+    socket.set_tcp_user_timeout(Some(Duration::from_secs(15)))
 }
 
 /// Returns the kernel's `TCP_INFO` for `socket`, or `None` on failure.
