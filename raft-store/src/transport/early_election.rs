@@ -1,7 +1,7 @@
 //! Detects that the leader's process has ended, so that an election need not wait for the timeout.
 //!
-//! When a process ends, its kernel closes its connections and refuses new ones. A follower that observes both
-//! ([`super::leader_link`]) is free to elect another leader at once ([`crate::election`]).
+//! When a process ends, its kernel closes its connections and refuses new ones. A follower that observes the
+//! close ([`super::leader_link`]) and then a refusal is free to elect another leader at once.
 //!
 //! A firewall can cause the same symptoms. If it cuts off a minority, no one is disturbed. If it cuts off a
 //! majority, the leader could commit nothing anyway, and is replaced once.
@@ -50,7 +50,6 @@ async fn await_refusal<F: Follower>(follower: &F, leader: Leadership) {
     {
         if follower.is_refused_by(leader.id, timing.silence()).await {
             tracing::info!(leader = leader.id, "the leader has closed its connections and refuses new ones");
-            follower.link().refused(leader);
             return follower.election().has_ended(leader.id);
         }
         F::Config::sleep(pause).await;

@@ -4,37 +4,27 @@ use std::collections::BTreeMap;
 use tokio::sync::watch;
 
 /// A leader and its term, ordered by term.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Leadership {
     pub term: u64,
     pub id: u64,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Link {
-    /// A connection from the leader is open, or was opened since the last one was closed.
-    Open,
-    /// The last connection from the leader was closed.
-    Closed,
-    /// The last connection was closed, and the leader's host has since refused a new one.
-    Refused,
 }
 
 #[derive(Default)]
 struct PeerConnections {
     /// The number of open connections from each member that has any.
     open: BTreeMap<u64, usize>,
-    /// The newest leader that has sent a message, and the state of its connection.
-    leader: Option<(Leadership, Link)>,
+    /// The newest leader that has sent a message.
+    leader: Option<Leadership>,
+    /// True if the last connection from `leader` was closed, and none was opened since.
+    is_closed: bool,
 }
 
 impl PeerConnections {
-    /// Sets the connection's state if member `id` is the leader. Returns whether that changed anything.
-    fn set(&mut self, id: u64, to: Link) -> bool {
-        match &mut self.leader {
-            Some((leader, link)) if leader.id == id => std::mem::replace(link, to) != to,
-            _ => false,
-        }
+    /// Sets `is_closed` if member `id` is the leader. Returns whether that changed anything.
+    fn set_closed(&mut self, id: u64, is_closed: bool) -> bool {
+        self.leader.is_some_and(|leader| leader.id == id)
+            && std::mem::replace(&mut self.is_closed, is_closed) != is_closed
     }
 }
 
@@ -57,7 +47,7 @@ impl Drop for Incoming {
             }
             _ => {
                 known.open.remove(&self.from);
-                known.set(self.from, Link::Closed)
+                known.set_closed(self.from, true)
             }
         });
     }
@@ -68,47 +58,28 @@ impl LeaderLink {
     pub fn opened(&self, from: u64) -> Incoming {
         self.0.send_if_modified(|known| {
             *known.open.entry(from).or_default() += 1;
-            known.set(from, Link::Open)
+            known.set_closed(from, false)
         });
         Incoming { from, known: self.0.clone() }
     }
 
     pub fn heard(&self, leader: Leadership) {
         self.0.send_if_modified(|known| {
-            let is_newer = known.leader.is_none_or(|(newest, _)| newest < leader);
+            let is_newer = known.leader.is_none_or(|newest| newest < leader);
             if is_newer {
-                known.leader = Some((leader, Link::Open));
+                known.leader = Some(leader);
+                known.is_closed = false;
             }
             is_newer
         });
     }
 
-    /// Records that the leader's host refused a connection. Counts only while none from the leader is open.
-    pub fn refused(&self, leader: Leadership) {
-        self.0.send_if_modified(|known| {
-            if known.leader == Some((leader, Link::Closed)) {
-                known.set(leader.id, Link::Refused);
-            }
-            // Do not notify: the only task that waits for changes is the caller.
-            false
-        });
-    }
-
-    pub fn newest(&self) -> Option<Leadership> {
-        self.0.borrow().leader.map(|(leader, _)| leader)
-    }
-
-    /// Returns whether this member has observed that the process of `leader` has ended.
-    pub fn is_gone(&self, leader: Leadership) -> bool {
-        self.0.borrow().leader == Some((leader, Link::Refused))
-    }
-
     /// Returns the newest leader if it is disconnected, and a future that resolves when that may change.
     pub fn disconnected(&self) -> (Option<Leadership>, impl Future<Output = ()> + use<'_>) {
-        let mut known = self.0.subscribe();
-        let leader = known.borrow_and_update().leader.filter(|(_, link)| *link != Link::Open);
+        let mut changes = self.0.subscribe();
+        let PeerConnections { leader, is_closed, .. } = *changes.borrow_and_update();
         // `changed` can't fail while `self` is borrowed.
-        (leader.map(|(leader, _)| leader), async move { known.changed().await.unwrap_or_default() })
+        (leader.filter(|_| is_closed), async move { changes.changed().await.unwrap_or_default() })
     }
 }
 
@@ -126,13 +97,9 @@ mod tests {
         let _other = link.opened(3);
         link.heard(LEADER);
         drop(heartbeats);
-        link.refused(LEADER);
         assert_eq!(link.disconnected().0, None);
         drop(appends);
         assert_eq!(link.disconnected().0, Some(LEADER));
-        assert!(!link.is_gone(LEADER), "the refusal came while a connection was open");
-        link.refused(LEADER);
-        assert!(link.is_gone(LEADER));
         link
     }
 
@@ -140,8 +107,8 @@ mod tests {
     fn a_connection_from_the_leader_voids_the_evidence() {
         let link = gone();
         let (_, changed) = link.disconnected();
-        drop(link.opened(2));
-        assert!(!link.is_gone(LEADER));
+        let _open = link.opened(2);
+        assert_eq!(link.disconnected().0, None);
         assert!(changed.now_or_never().is_some());
     }
 
@@ -149,10 +116,9 @@ mod tests {
     fn evidence_counts_for_one_term() {
         let link = gone();
         let next = Leadership { term: 5, ..LEADER };
-        assert!(!link.is_gone(next));
         link.heard(Leadership { term: 3, id: 3 });
-        assert!(link.is_gone(LEADER), "a deposed leader changes nothing");
+        assert_eq!(link.disconnected().0, Some(LEADER), "a deposed leader changes nothing");
         link.heard(next);
-        assert!(!link.is_gone(LEADER) && !link.is_gone(next));
+        assert_eq!(link.disconnected().0, None);
     }
 }

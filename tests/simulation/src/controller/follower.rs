@@ -63,6 +63,10 @@ impl Follower for Controller {
     async fn is_refused_by(&self, member: u64, within: Duration) -> bool {
         let Some(node) = self.node(member) else { return false };
         let answer = ask(self.owner, member, &node, Ask::Connect, within).await;
-        matches!(answer, Err(AskError::NotSent(why)) if why == REFUSED)
+        let is_refused = matches!(answer, Err(AskError::NotSent(why)) if why == REFUSED);
+        if is_refused {
+            *self.refused_by.lock() = self.leader_link.disconnected().0;
+        }
+        is_refused
     }
 }

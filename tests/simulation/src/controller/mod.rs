@@ -51,6 +51,8 @@ pub struct Controller {
     pub state: SharedState,
     pub endpoint: Arc<Endpoint>,
     pub leader_link: LeaderLink,
+    /// The leader whose host has refused a connection, until that leader connects again.
+    pub refused_by: Mutex<Option<Leadership>>,
     pub reads: ReadQueue,
     pub stamper: Arc<Stamper>,
     pub election: Arc<Election>,

@@ -188,6 +188,7 @@ impl World {
                 state,
                 endpoint,
                 leader_link: Default::default(),
+                refused_by: Default::default(),
                 reads,
                 stamper,
                 election,

@@ -38,8 +38,8 @@ impl World {
             crate::invariants::observe(|it| it.leads(leader.term, leader.voted_for));
         }
         if let Ask::Vote(request) = &ask {
-            let link = &sender.leader_link;
-            if link.newest().is_some_and(|leader| link.is_gone(leader)) {
+            let leader = sender.leader_link.disconnected().0;
+            if leader.is_some() && leader == *sender.refused_by.lock() {
                 crate::invariants::observe(|it| it.early_terms.insert(request.vote.leader_id.term));
             }
         }
@@ -120,7 +120,10 @@ impl World {
         let Some(receiver) = self.hosts[to].controller().cloned() else {
             return self.answer_peer(to, from, Err(AskError::NotSent("it is starting".to_owned())), reply);
         };
-        self.connected.entry((from.start, start)).or_insert_with(|| receiver.leader_link.opened(from.member));
+        self.connected.entry((from.start, start)).or_insert_with(|| {
+            receiver.refused_by.lock().take_if(|leader| leader.id == from.member);
+            receiver.leader_link.opened(from.member)
+        });
         if self.options.checks_identity && receiver.endpoint.membership.is_gone(from.member) {
             self.connected.remove(&(from.start, start));
         }
