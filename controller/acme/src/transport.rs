@@ -96,17 +96,8 @@ pub(crate) fn check_url(url: &str) -> Result<(), AcmeError> {
     url.parse::<Uri>().map(drop).map_err(invalid)
 }
 
-pub(crate) fn root_cause<'a>(
-    mut error: &'a (dyn std::error::Error + 'static),
-) -> &'a (dyn std::error::Error + 'static) {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error
-}
-
 fn cannot_reach(url: &Uri, error: &(dyn std::error::Error + 'static)) -> AcmeError {
-    let cause = holdfast_tls::explain(error).unwrap_or_else(|| root_cause(error).to_string());
+    let cause = holdfast_tls::failure_reason(error);
     AcmeError::Unreachable(format!("cannot reach the CA at {}: {cause}", url.host().unwrap_or_default()))
 }
 

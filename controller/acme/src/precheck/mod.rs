@@ -7,14 +7,14 @@ mod verdict;
 
 use crate::error::AcmeError;
 use crate::order::ChallengeResponse;
-use crate::transport::{read_body, root_cause};
+use crate::transport::read_body;
 use futures::future::join_all;
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{NameServerConfig, ResolverConfig};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{RData, RecordType};
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, root_cause};
 use holdfast_types::network::is_public;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -8,7 +8,6 @@
 
 use crate::store::connection::{CONNECT_TIMEOUT, MeteredClient, SendError};
 use crate::store::error::{FilesError, Result};
-use crate::store::http::innermost;
 use crate::store::link::{Link, STALL_TIMEOUT, Turn};
 use crate::store::objects::{Folder, Objects, READ_BYTES_MAX, joined};
 use crate::store::traffic::Payload;
@@ -336,7 +335,7 @@ impl Controllers {
 }
 
 fn cannot_reach(controller: &str, error: &(dyn Error + 'static)) -> String {
-    let why = holdfast_tls::explain(error).unwrap_or_else(|| innermost(error).to_string());
+    let why = holdfast_tls::failure_reason(error);
     format!("cannot reach {controller}: {why}")
 }
 

@@ -8,7 +8,7 @@ use crate::store::traffic::{Payload, Stall};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream;
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, root_cause};
 use http::header::{ETAG, LAST_MODIFIED, RANGE};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Frame;
@@ -269,9 +269,9 @@ fn transport_error(host: &str, error: &SendError) -> HttpError {
         SendError::Connect(error) => {
             let is_timeout = find::<io::Error>(error).is_some_and(|it| it.kind() == ErrorKind::TimedOut);
             let kind = if is_timeout { HttpErrorKind::Timeout } else { HttpErrorKind::Connect };
-            (kind, "cannot connect to", innermost(error).to_string())
+            (kind, "cannot connect to", root_cause(error).to_string())
         }
-        SendError::Lost(error) => (HttpErrorKind::Interrupted, LOST, innermost(&**error).to_string()),
+        SendError::Lost(error) => (HttpErrorKind::Interrupted, LOST, root_cause(&**error).to_string()),
         SendError::Stalled(stall @ Stall::Undelivered) => {
             (HttpErrorKind::Interrupted, LOST, stall.to_string())
         }
@@ -281,10 +281,6 @@ fn transport_error(host: &str, error: &SendError) -> HttpError {
     let advice =
         if host.starts_with("169.254.") { "; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" } else { "" };
     failed(kind, format!("{what} {host}: {why}{advice}"))
-}
-
-pub(crate) fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
-    error.source().map_or(error, innermost)
 }
 
 fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
@@ -358,7 +354,7 @@ pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
     const NO_CODE: &str = "without an S3 code";
     let Some((response, status)) = find::<RetryError>(error).and_then(|it| Some((it, it.status()?.as_u16())))
     else {
-        let error = innermost(error);
+        let error = root_cause(error);
         return match error.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => format!("the store is full: {error}"),
             Some(ErrorKind::PermissionDenied) => format!("access denied: {error}"),

@@ -58,6 +58,17 @@ pub fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
     None
 }
 
+/// Returns the last of the sources of `error`, or `error` itself if it has none.
+pub fn root_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
+    error.source().map_or(error, root_cause)
+}
+
+/// Returns why a request failed: the [TLS problem](explain), or else the root cause, such as "connection
+/// refused". An HTTP client's outer errors only repeat the URL.
+pub fn failure_reason(error: &(dyn std::error::Error + 'static)) -> String {
+    explain(error).unwrap_or_else(|| root_cause(error).to_string())
+}
+
 fn text(error: &Error) -> String {
     let said = |what: &str| format!("it rejected our certificate: {what}");
     match error {

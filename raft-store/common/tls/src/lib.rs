@@ -30,7 +30,7 @@ mod trust;
 
 pub use bundle::{Bundle, wildcard_of};
 pub use client::ClientTls;
-pub use error::{TlsError, explain};
+pub use error::{TlsError, explain, failure_reason, root_cause};
 pub use files::expiry;
 pub use peer::{PeerFiles, PeerTls, check_names};
 pub use presented::presented_chain;
