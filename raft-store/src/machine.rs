@@ -13,6 +13,7 @@ use crate::state::entry::apply_entry;
 use crate::state::handle::StateHandle;
 use crate::state::wakeups::Wakeups;
 use crate::system::files::io_error;
+use crate::system::raft_thread::run_blocking;
 use futures::{Stream, StreamExt};
 use holdfast_state::entry::Wakeup;
 use holdfast_tables::{Head, Txn};
@@ -222,8 +223,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             applier.publish_progress()?;
             Ok(true)
         };
-        let installed: io::Result<bool> = tokio::task::spawn_blocking(work).await.map_err(io_error)?;
-        if !installed? {
+        let installed = run_blocking(work).await?;
+        if !installed {
             return Ok(());
         }
         // The effects of the entries that the snapshot skips are unknown, so wake every waiter to recheck.

@@ -22,6 +22,7 @@ use crate::cluster_view::checksums::KnownChecksums;
 use crate::membership::hand_over::hand_over;
 use crate::replica::Replica;
 use crate::state::handle::StateHandle;
+use crate::system::raft_thread::run_blocking;
 use crate::transport::wire::{Reply, Request};
 use futures::future::join_all;
 use holdfast_state::cluster::checksums::{
@@ -262,9 +263,7 @@ async fn persist_split(
     if *unwritten {
         let dir = replica.config.data_dir.clone();
         let to_write = wanted.clone();
-        let written =
-            tokio::task::spawn_blocking(move || checksum_notes::write_note(&dir, to_write.as_ref())).await;
-        match written.map_err(std::io::Error::other).and_then(|written| written) {
+        match run_blocking(move || checksum_notes::write_note(&dir, to_write.as_ref())).await {
             Ok(()) => *unwritten = false,
             Err(error) if wanted != note => tracing::error!(%error, "failed to persist the checksum state"),
             // Keep the note in memory. Later polls retry the write without logging again.
@@ -363,10 +362,9 @@ async fn stop_diverged(replica: &Replica, Stop { why, successors }: Stop) {
     let dir = replica.config.data_dir.clone();
     let text = why.clone();
     let mark = async {
-        let marked = tokio::task::spawn_blocking(move || checksum_notes::mark_stopped(&dir, &text));
+        let marked = run_blocking(move || checksum_notes::mark_stopped(&dir, &text));
         let marked = tokio::time::timeout(MARK_DEADLINE, marked).await.map_err(std::io::Error::other);
-        let marked = marked.and_then(|done| done.map_err(std::io::Error::other)?);
-        if let Err(error) = marked {
+        if let Err(error) = marked.flatten() {
             tracing::error!(%error, "failed to write the stop marker of this diverged replica");
         }
     };

@@ -7,6 +7,7 @@ use super::writer::Op;
 use crate::raft::encoding::encode_entry;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::system::files::io_error;
+use crate::system::raft_thread::run_blocking;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
 use std::fmt::Debug;
@@ -187,7 +188,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.send(Op::Truncate { from, done })?;
         Self::wait(truncated).await?;
         let this = self.clone();
-        tokio::task::spawn_blocking(move || this.refresh_last_stamp()).await.map_err(io_error)?
+        run_blocking(move || this.refresh_last_stamp()).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {

@@ -22,7 +22,7 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::rocksdb::health::{background_errors, check_tables, scrub_table};
 use crate::system::files::{io_error, make_dir_atomically, sync_parent};
 use crate::system::io_timing::IoTimer;
-use crate::system::raft_thread::may_wait_for_disk;
+use crate::system::raft_thread::{may_wait_for_disk, run_blocking};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{Direction, IteratorMode};
@@ -255,11 +255,11 @@ impl LogStore {
         // Hold off log truncations while reading. If one is already running, read without the lock, since
         // only committed entries are read at that time.
         let guard = self.shared.truncation.clone().try_read_owned();
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = run_blocking(move || {
             let _guard = guard;
             this.read(start, end, entries_max, bytes_max)
         });
-        reading.await.map_err(io_error)?
+        reading.await
     }
 
     /// Reads `[start, disk_end)` from disk. Also returns false if `bytes_max` cut the result short.

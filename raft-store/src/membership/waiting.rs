@@ -11,6 +11,7 @@ use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
 use crate::raft::stamper::Stamper;
 use crate::system::lifetime::Lifetime;
+use crate::system::raft_thread::run_blocking;
 use crate::transport::certificates;
 use crate::transport::frames::reply;
 use crate::transport::opening::Openings;
@@ -70,16 +71,13 @@ impl Waiting {
         let lock = lock_usable_dir(&dir)?;
         // This fails for a replica that stopped for good over a wrong checksum, so it gets no new member id.
         Checksums::open(&dir)?;
-        let opening = {
-            let log_dir = log_dir.clone();
-            move || {
-                let log = LogStore::open(&log_dir, Arc::new(Stamper::default()), Box::new(|| Ok(())))?;
-                log.count_start()?;
-                Ok::<_, io::Error>(log)
-            }
-        };
-        let opened = tokio::task::spawn_blocking(opening).await.map_err(io::Error::other);
-        let log = opened.and_then(|log| log).map_err(storage("opening the log", &log_dir))?;
+        let path = log_dir.clone();
+        let opening = run_blocking(move || {
+            let log = LogStore::open(&path, Arc::new(Stamper::default()), Box::new(|| Ok(())))?;
+            log.count_start()?;
+            Ok(log)
+        });
+        let log = opening.await.map_err(storage("opening the log", &log_dir))?;
         let naming = log.naming();
         if naming.as_ref().is_some_and(|naming| !(naming.is_unfinished_init() && log.is_pristine())) {
             log.stop();

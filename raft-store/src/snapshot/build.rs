@@ -4,6 +4,7 @@ use crate::raft::types::TypeConfig;
 use crate::snapshot::store::{SnapshotData, Snapshots};
 use crate::state::handle::StateHandle;
 use crate::system::disk_space::free_bytes;
+use crate::system::raft_thread::run_blocking;
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 use std::io;
 use std::sync::Arc;
@@ -42,7 +43,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf> {
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
-        tokio::task::spawn_blocking(move || {
+        run_blocking(move || {
             let aside = snapshots.aside("making")?;
             // Read the metadata from the checkpoint itself, so that the two are consistent.
             let meta = state.checkpoint(&aside)?;
@@ -50,6 +51,5 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             Ok(Snapshot { meta, snapshot })
         })
         .await
-        .map_err(io::Error::other)?
     }
 }

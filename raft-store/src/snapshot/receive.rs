@@ -5,6 +5,7 @@ use crate::snapshot::messages::{SNAPSHOT_STALL, SnapshotBegin, SnapshotHeader, S
 use crate::snapshot::partial::Partial;
 use crate::snapshot::store::{SnapshotData, SnapshotDir, Snapshots};
 use crate::state::read_only::read_meta;
+use crate::system::raft_thread::run_blocking;
 use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
@@ -73,7 +74,7 @@ impl SnapshotReceiver {
         // The snapshot must hold what was announced, or the log would continue at the wrong index.
         let snapshots = self.snapshots.clone();
         let meta = meta.clone();
-        let dir = tokio::task::spawn_blocking(move || {
+        let dir = run_blocking(move || {
             let held = partial.sync().and_then(|()| read_meta(&partial.dir));
             if held.as_ref().is_ok_and(|held| *held == meta) {
                 // Rename the directory, so that the next transfer cannot collide with it.
@@ -87,8 +88,7 @@ impl SnapshotReceiver {
             held?;
             Err(io::Error::other("a snapshot's data and description differ"))
         })
-        .await
-        .map_err(io::Error::other)??;
+        .await?;
         Ok(SnapshotDir::temporary(dir))
     }
 
@@ -104,13 +104,13 @@ impl SnapshotReceiver {
         let root = self.snapshots.root().to_owned();
         let wanted = header.clone();
         let reserve = self.disk_reserve_bytes;
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = run_blocking(move || {
             let (partial, resume) = Partial::open(&root, from, &wanted)?;
             let missing = wanted.bytes_after(resume.file, resume.offset);
             partial.check_room(missing, reserve)?;
-            Ok::<_, io::Error>((Arc::new(partial), resume, missing))
+            Ok((Arc::new(partial), resume, missing))
         });
-        let (partial, resume, mut missing) = opened.await.map_err(io::Error::other)??;
+        let (partial, resume, mut missing) = opened.await?;
         let go = SnapshotReply::Go { file: resume.file as u64, offset: resume.offset, crc: resume.crc };
         frames.send(Bytes::from(encode(&go))).await?;
         let begin: SnapshotBegin = decode(&next_frame(frames, cancelled).await?).map_err(io::Error::other)?;
@@ -121,7 +121,7 @@ impl SnapshotReceiver {
                 return Err(io::Error::other("a snapshot begins at a place that was not named"));
             }
             let restarted = partial.clone();
-            tokio::task::spawn_blocking(move || restarted.restart()).await.map_err(io::Error::other)??;
+            run_blocking(move || restarted.restart()).await?;
             missing = header.bytes_after(0, 0);
         }
         for (name, size) in header.files.iter().skip(usize::try_from(begin.file).unwrap_or(usize::MAX)) {
@@ -149,8 +149,7 @@ impl SnapshotReceiver {
                     file.sync_data().await?;
                     unsynced = 0;
                     let partial = partial.clone();
-                    let looked = tokio::task::spawn_blocking(move || partial.check_room(missing, reserve));
-                    looked.await.map_err(io::Error::other)??;
+                    run_blocking(move || partial.check_room(missing, reserve)).await?;
                 }
             }
             file.sync_all().await?;

@@ -8,6 +8,7 @@ use crate::snapshot::messages::{
 };
 use crate::snapshot::partial::checksum_before;
 use crate::snapshot::transfers::Transfers;
+use crate::system::raft_thread::run_blocking;
 use crate::transport::contacts::Contacts;
 use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
@@ -72,9 +73,7 @@ impl SnapshotSender<'_> {
         let begin = match next_reply(&mut frames, SNAPSHOT_STALL, "a snapshot's header").await? {
             SnapshotReply::Go { file, offset, crc } => {
                 let (dir, files) = (dir.clone(), files.clone());
-                tokio::task::spawn_blocking(move || begin_at(&dir, &files, file, offset, crc))
-                    .await
-                    .map_err(io::Error::other)?
+                run_blocking(move || Ok(begin_at(&dir, &files, file, offset, crc))).await?
             }
             SnapshotReply::Installed(vote) => return Ok(vote.into()),
             SnapshotReply::Failed(why) => {

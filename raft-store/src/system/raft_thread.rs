@@ -41,6 +41,13 @@ pub fn disk_waits() -> BTreeSet<String> {
     DISK_WAITS.lock().clone()
 }
 
+/// Runs `work` on Tokio's blocking pool, and waits for its result. A panic becomes an error.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
 /// Runs blocking disk work that has no result: inline, or on a separate thread if this is a raft thread.
 pub(crate) fn offload_disk_work(work: impl FnOnce() + Send + 'static) {
     if !IS_RAFT.get() {
