@@ -213,7 +213,7 @@ pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     if !is_confirmed(replica, Moment { term, number }).await {
         return None;
     }
-    let now_ms = replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
+    let now_ms = replica.now_ms(term);
     Some(ReadIndexReply { index: log_id.index, term, now_ms })
 }
 
@@ -228,11 +228,10 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
         return false;
     }
     let me = replica.id();
-    let mut leader = replica.leader.subscribe();
     tokio::select! {
         biased;
         () = replica.endpoint.confirmations.quorum(me, since, membership.get_joint_config()) => true,
-        _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
+        () = replaced(replica.leader.subscribe(), me) => false,
         () = tokio::time::sleep(replica.election.timing.response()) => false,
     }
 }

@@ -26,7 +26,7 @@ use crate::transport::leader_link::LeaderLink;
 use crate::transport::wire::{ProposeRefusal, Reply, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use holdfast_state::log::Proposal;
+use holdfast_state::log::{Command, Proposal};
 use holdfast_tables::View;
 use holdfast_tables::codec::encode_at;
 use openraft::async_runtime::instant::Instant as _;
@@ -202,6 +202,12 @@ impl Replica {
         self.raft.metrics().borrow_watched().clone()
     }
 
+    /// Returns the current cluster time by this replica's clock as the leader of `term`. That clock runs only
+    /// from the term's first entry, so the result is at least the applied time.
+    pub fn now_ms(&self, term: u64) -> u64 {
+        self.stamper.now_ms(term).unwrap_or(0).max(self.applied.borrow().cluster_time_ms)
+    }
+
     pub fn leads(&self, metrics: &Metrics) -> bool {
         metrics.current_leader == Some(self.id()) && metrics.state.is_leader()
     }
@@ -273,10 +279,11 @@ impl Replica {
     /// initial cluster time, for the entry that forms the cluster.
     pub async fn write_entry(
         &self,
-        proposal: Bytes,
+        command: Command,
         anchor_ms: Option<u64>,
         deadline: Duration,
     ) -> Result<Answer, ProposeRefusal> {
+        let proposal = self.encode(&Proposal { command, idempotency: None });
         let proposed = Proposed::new(proposal, self.stamper.clone(), anchor_ms);
         until_applied(self.proposals.propose(proposed, None, None), deadline).await
     }

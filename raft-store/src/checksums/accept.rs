@@ -22,7 +22,7 @@ use crate::replica::Replica;
 use crate::transport::wire::ProposeRefusal;
 use holdfast_state::cluster::checksums::{Verdict, show_value, show_values};
 use holdfast_state::entry::Outcome;
-use holdfast_state::log::{Command, Proposal};
+use holdfast_state::log::Command;
 use openraft::ChangeMembers;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -145,8 +145,7 @@ fn nothing_to_decide(replica: &Replica, state: &State) -> String {
 
 /// Proposes an operator's command on this leader, and returns whether it changed anything.
 pub async fn decide(replica: &Replica, command: Command) -> Result<bool, MemberError> {
-    let bytes = replica.encode(&Proposal { command, idempotency: None });
-    match replica.write_entry(bytes, None, COMMIT_DEADLINE).await {
+    match replica.write_entry(command, None, COMMIT_DEADLINE).await {
         Ok(reply) => match reply.outcome {
             Outcome::Updated(changed) => Ok(changed),
             Outcome::Refused(refusal) => Err(MemberError::Unsafe(refusal.to_string())),

@@ -28,7 +28,7 @@ use futures::future::join_all;
 use holdfast_state::cluster::checksums::{
     ChecksumReports, Comparison, Published, Verdict, compare, show_value, show_values,
 };
-use holdfast_state::log::{Command, Proposal};
+use holdfast_state::log::Command;
 use holdfast_tables::{ChecksumSplit, ChecksumsRecord, StateError, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -298,8 +298,7 @@ async fn record(replica: &Replica) -> Result<(), StateError> {
         }
         Command::ChecksumSplit { index, values }
     };
-    let bytes = replica.encode(&Proposal { command, idempotency: None });
-    if let Err(refusal) = replica.write_entry(bytes, None, RECORD_DEADLINE).await {
+    if let Err(refusal) = replica.write_entry(command, None, RECORD_DEADLINE).await {
         tracing::debug!(?refusal, "failed to record the checksum split; retrying at the next poll");
     }
     Ok(())

@@ -7,7 +7,7 @@ use crate::transport::wire::ProposeRefusal;
 use holdfast_keys::KEY_EVENTS_KEPT_DEFAULT;
 use holdfast_state::backends::{BackendReads, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_state::cluster::FormCluster;
-use holdfast_state::log::{Command, Proposal, SweepReads};
+use holdfast_state::log::{Command, SweepReads};
 use holdfast_tables::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MIN};
 use holdfast_tables::{CHECKSUM_EVERY, ReadState, StateError, View};
 use openraft::async_runtime::watch::WatchReceiver;
@@ -126,7 +126,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         }
     }
     // Fix the time once, so that work that becomes due meanwhile is batched at the next poll.
-    let now_ms = now_ms(replica, term);
+    let now_ms = replica.now_ms(term);
     for due in [View::due_sweep, due_time_limits] {
         for _ in 0..IN_A_ROW_MAX {
             let Some(command) = due(&view, now_ms)? else { break };
@@ -183,12 +183,6 @@ pub fn due_time_limits<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Opti
     Ok(view.has_time_limits_due(now_ms)?.then_some(Command::EnforceTimeLimits))
 }
 
-/// Returns the current cluster time by this leader's clock.
-fn now_ms(replica: &Replica, term: u64) -> u64 {
-    // The leader's clock runs only from its first entry of this term. Until then, use the applied time.
-    replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms)
-}
-
 /// Builds the command that forms the cluster. A restored member has no `founding` settings; applying the
 /// command then takes the lease, retention and format level from the restore's record.
 fn form(replica: &Replica) -> Command {
@@ -207,8 +201,7 @@ fn form(replica: &Replica) -> Command {
 }
 
 async fn propose(replica: &Arc<Replica>, command: Command, anchor_ms: Option<u64>) -> bool {
-    let bytes = replica.encode(&Proposal { command, idempotency: None });
-    match replica.write_entry(bytes, anchor_ms, PROPOSE_DEADLINE).await {
+    match replica.write_entry(command, anchor_ms, PROPOSE_DEADLINE).await {
         Ok(_) => true,
         Err(ProposeRefusal::NotLeader) => false,
         Err(refusal) => {

@@ -1,7 +1,7 @@
 //! Records outages and restores, from which the state machine decides whether this cluster or its restored
 //! copy keeps serving ([`holdfast_tables::SuccessorsRecord`]). Also relays the verdict between the two.
 
-use crate::forwarding::{LeaderSearch, propose_at};
+use crate::forwarding::propose_at;
 use crate::in_flight::InFlight;
 use crate::raft::lanes::Lane;
 use crate::replica::Replica;
@@ -71,7 +71,7 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
 async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
     let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
     let record = view.successors()?;
-    let leader = LeaderSearch::new(replica, PROPOSE_DEADLINE).known();
+    let leader = replica.leader.borrow().as_ref().map(|leader| leader.id);
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
     // Order a restored copy to stop only while this cluster serves, or a lone member could stop the live one.
@@ -108,8 +108,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
     let endpoint = &replica.endpoint;
     let metrics = replica.metrics();
     let term = metrics.current_term;
-    let live_ms = replica.stamper.now_ms(term);
-    let now_ms = live_ms.unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
+    let now_ms = replica.now_ms(term);
     let own = view.restored()?.and_then(|it| it.origin(&replica.naming.cluster_id, now_ms));
     endpoint.other_clusters.set_own(own.map(|origin| origin.aged_by(wall_ms())));
     if !replica.leads(&metrics) || !replica.disk.may_lead() {
@@ -166,8 +165,7 @@ fn outage_before<R: ReadState>(
 }
 
 async fn propose(replica: &Replica, command: Command) -> bool {
-    let bytes = replica.encode(&Proposal { command, idempotency: None });
-    replica.write_entry(bytes, None, PROPOSE_DEADLINE).await.is_ok()
+    replica.write_entry(command, None, PROPOSE_DEADLINE).await.is_ok()
 }
 
 #[cfg(test)]
