@@ -5,7 +5,7 @@ use crate::backup::BACKUPS_MAX;
 use crate::checksums::compare;
 use crate::cluster_view::checksums::Checksums;
 use crate::cluster_view::membership::MembershipView;
-use crate::data_dir::inspect::check_ends;
+use crate::data_dir::inspect::{check_ends, open_databases};
 use crate::data_dir::lock::lock_usable_dir;
 use crate::election;
 use crate::election::shared::Election;
@@ -137,7 +137,7 @@ async fn start(
     let lock = lock_usable_dir(&dir)?;
     let checksums = Checksums::open(&dir)?;
     let stamper = Arc::new(Stamper::default());
-    let (mut log, state, snapshots) = open_databases(&config, &stamper)?;
+    let (mut log, state, snapshots) = open_databases(&dir, config.state_memory, stamper.clone())?;
     let naming =
         log.naming().ok_or_else(|| storage("opening the log", &dir.join("log"))("this disk has no name"))?;
     let is_pristine = log.is_pristine();
@@ -242,23 +242,6 @@ async fn start(
         }
     }
     Ok(replica)
-}
-
-type Databases = (LogStore, StateHandle, Arc<Snapshots>);
-
-fn open_databases(config: &StoreConfig, stamper: &Arc<Stamper>) -> Result<Databases, OpenError> {
-    let dir = &config.data_dir;
-    let state_dir = dir.join("state");
-    let state = StateHandle::open(&state_dir, config.state_memory)
-        .map_err(storage("opening the state", &state_dir))?;
-    let snapshot_dir = dir.join("snapshots");
-    let snapshots =
-        Snapshots::open(&snapshot_dir).map_err(storage("opening the snapshots", &snapshot_dir))?;
-    let log_dir = dir.join("log");
-    let durable_state = state.clone();
-    let log = LogStore::open(&log_dir, stamper.clone(), Box::new(move || durable_state.make_durable()))
-        .map_err(storage("opening the log", &log_dir))?;
-    Ok((log, state, Arc::new(snapshots)))
 }
 
 /// Fails if log, state and snapshots are inconsistent. Returns whether the cluster is formed and can serve.

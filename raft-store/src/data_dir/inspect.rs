@@ -1,4 +1,4 @@
-//! Opens a replica's databases with the startup checks but without running it, for tests and diagnosis.
+//! Opens and checks a replica's databases: for its start, or without running it, for tests and diagnosis.
 
 use crate::api::{OpenError, storage};
 use crate::data_dir::lock::lock_dir;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 pub struct Inspected {
     log: LogStore,
     state: StateHandle,
-    snapshots: Snapshots,
+    snapshots: Arc<Snapshots>,
     _lock: File,
 }
 
@@ -38,15 +38,27 @@ pub struct Ends {
 /// Opens the databases of a member. Fails with the same error as a start would.
 pub fn open(dir: &Path) -> Result<Inspected, OpenError> {
     let lock = lock_dir(dir)?;
-    let (state_dir, snapshot_dir, log_dir) = (dir.join("state"), dir.join("snapshots"), dir.join("log"));
-    let state = StateHandle::open(&state_dir, StateMemory::default())
-        .map_err(storage("opening the state", &state_dir))?;
-    let snapshots =
-        Snapshots::open(&snapshot_dir).map_err(storage("opening the snapshots", &snapshot_dir))?;
-    let log = LogStore::open(&log_dir, Arc::new(Stamper::default()), Box::new(|| Ok(())))
-        .map_err(storage("opening the log", &log_dir))?;
+    let (log, state, snapshots) = open_databases(dir, StateMemory::default(), Arc::default())?;
     check_ends(&log, &state, &snapshots).map_err(storage("comparing log and state", dir))?;
     Ok(Inspected { log, state, snapshots, _lock: lock })
+}
+
+/// Opens the log, the state and the snapshots in `dir`, which the caller must have locked.
+pub fn open_databases(
+    dir: &Path,
+    memory: StateMemory,
+    stamper: Arc<Stamper>,
+) -> Result<(LogStore, StateHandle, Arc<Snapshots>), OpenError> {
+    let state_dir = dir.join("state");
+    let state = StateHandle::open(&state_dir, memory).map_err(storage("opening the state", &state_dir))?;
+    let snapshot_dir = dir.join("snapshots");
+    let snapshots =
+        Snapshots::open(&snapshot_dir).map_err(storage("opening the snapshots", &snapshot_dir))?;
+    let log_dir = dir.join("log");
+    let durable_state = state.clone();
+    let log = LogStore::open(&log_dir, stamper, Box::new(move || durable_state.make_durable()))
+        .map_err(storage("opening the log", &log_dir))?;
+    Ok((log, state, Arc::new(snapshots)))
 }
 
 /// Checks that the log and the state are consistent. They are synced separately, so a faulty disk can make
