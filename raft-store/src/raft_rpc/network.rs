@@ -39,6 +39,7 @@ use tokio_util::task::AbortOnDropHandle;
 type C = TypeConfig;
 type StreamItem = Result<AppendResult<C>, RPCError<C>>;
 
+#[derive(Clone)]
 pub struct PeerFactory {
     pub endpoint: Arc<Endpoint>,
     pub checksums: Arc<Checksums>,
@@ -53,18 +54,8 @@ pub struct PeerFactory {
 
 impl PeerFactory {
     fn client(&self, target: u64, node: &Member) -> PeerNetwork {
-        PeerNetwork {
-            rpc: self.elections.get(target, node.clone()),
-            endpoint: self.endpoint.clone(),
-            checksums: self.checksums.clone(),
-            hurries: self.hurries.clone(),
-            snapshots: self.snapshots.clone(),
-            spares: self.spares.clone(),
-            election: self.election.clone(),
-            target,
-            node: node.clone(),
-            pipelined: true,
-        }
+        let rpc = self.elections.get(target, node.clone());
+        PeerNetwork { rpc, shared: self.clone(), target, node: node.clone(), pipelined: true }
     }
 }
 
@@ -83,12 +74,7 @@ impl RaftNetworkFactory<C> for PeerFactory {
 
 pub struct PeerNetwork {
     rpc: Arc<RpcClient>,
-    endpoint: Arc<Endpoint>,
-    checksums: Arc<Checksums>,
-    hurries: Arc<CommitWaiters>,
-    snapshots: Arc<Snapshots>,
-    spares: Arc<Spares>,
-    election: Arc<Election>,
+    shared: PeerFactory,
     target: u64,
     node: Member,
     pipelined: bool,
@@ -116,43 +102,36 @@ impl PeerNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
+        let PeerFactory { endpoint, hurries, spares, election, .. } = &self.shared;
+        let target = self.target;
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-        if let Some(known) = predicted_response(&first, self.target, &self.election, &self.endpoint) {
+        if let Some(known) = predicted_response(&first, target, election, endpoint) {
             return Ok(Box::pin(stream::iter([Ok(known)])));
         }
         let input = stream::iter([first]).chain(input);
         let node = self.node.clone();
-        let frames = self.spares.take(&self.endpoint, self.target, &node).await.map_err(unreachable)?;
+        let frames = spares.take(endpoint, target, &node).await.map_err(unreachable)?;
         let socket = frames.get_ref().socket().as_raw_fd();
         let (sink, replies) = frames.split();
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        let hurry = self.hurries.of(self.target);
-        let endpoint = self.endpoint.clone();
-        let target = self.target;
-        let to_voter = move || endpoint.membership.is_voter(target);
-        let endpoint = self.endpoint.clone();
-        let next_number = move || endpoint.confirmations.next_number();
-        let writer = AbortOnDropHandle::new(tokio::spawn(write_appends(
-            input,
-            sink,
-            under_way,
-            hurry,
-            EMPTY_APPEND_DELAY,
-            to_voter,
-            next_number,
-        )));
-        let state =
-            Pipeline { sent, replies, socket, endpoint: self.endpoint.clone(), target: self.target, writer };
+        let hurry = hurries.of(target);
+        let for_gate = endpoint.clone();
+        let to_voter = move || for_gate.membership.is_voter(target);
+        let for_numbers = endpoint.clone();
+        let next_number = move || for_numbers.confirmations.next_number();
+        let writes = write_appends(input, sink, under_way, hurry, EMPTY_APPEND_DELAY, to_voter, next_number);
+        let writer = AbortOnDropHandle::new(tokio::spawn(writes));
+        let state = Pipeline { sent, replies, socket, endpoint: endpoint.clone(), target, writer };
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
                 // The stream has ended. Keep its connection, since openraft often opens the next at once.
                 let frames = state.replies.reunite(state.writer.await.ok()??).ok()?;
-                self.spares.put(self.target, node, frames);
+                spares.put(target, node, frames);
                 return None;
             };
             let item = match sent {
-                Ok(sent) => state.next_reply(sent, &self.election).await,
+                Ok(sent) => state.next_reply(sent, election).await,
                 Err(error) => Err(network(error)),
             };
             let continues = matches!(item, Ok(Ok(_)));
@@ -253,8 +232,7 @@ where
         let ended = matches!(next, Next::End);
         let mut requests = match next {
             Next::Request(request) => hold.offer_all(gate.offer(request, to_voter())),
-            Next::LookAgain => hold.offer_all(gate.release(to_voter())),
-            Next::End => hold.offer_all(gate.release(to_voter())),
+            Next::LookAgain | Next::End => hold.offer_all(gate.release(to_voter())),
             Next::HeldLong => hold.release().into_iter().collect(),
         };
         if ended {
@@ -299,7 +277,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
     ) -> Result<AppendResult<C>, RPCError<C>> {
         let request = Request::Append(Append::of(&rpc).map_err(network)?);
         let term = rpc.vote.leader_id.term;
-        let confirmations = &self.endpoint.confirmations;
+        let Endpoint { confirmations, contacts, .. } = &*self.shared.endpoint;
         let sent = Moment { term, number: confirmations.next_number() };
         let reply = match self.ask(&request, option.hard_ttl()).await? {
             Reply::Append(reply) => reply,
@@ -307,8 +285,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
         };
         // A heartbeat's previous entry is the last one that this follower acknowledged.
         let prev = rpc.prev_log_id.map_or(0, |prev| prev.index);
-        if matches!(reply, AppendReply::Conflict) && self.endpoint.contacts.has_lost(self.target, term, prev)
-        {
+        if matches!(reply, AppendReply::Conflict) && contacts.has_lost(self.target, term, prev) {
             return Err(unreachable(Problem::LostAcknowledged));
         }
         if !matches!(reply, AppendReply::HigherVote(_)) {
@@ -343,7 +320,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
             Reply::Vote(reply) => {
                 if reply.granted {
                     let last_log_id = reply.last_log_id.map(Into::into);
-                    self.endpoint.confirmations.record_vote(self.target, ask.vote.term, last_log_id);
+                    self.shared.endpoint.confirmations.record_vote(self.target, ask.vote.term, last_log_id);
                 }
                 Ok(reply.into())
             }
@@ -369,25 +346,22 @@ impl RaftNetworkV2<C> for PeerNetwork {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+        let PeerFactory { endpoint, checksums, snapshots, .. } = &self.shared;
         let send = async {
             let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-            self.checksums
+            checksums
                 .confirm(index)
                 .await
                 .map_err(|e| StreamingError::Network(NetworkError::from_string(e)))?;
-            let connection = connect(&self.endpoint, self.target, &self.node, Mode::Snapshot)
+            let connection = connect(endpoint, self.target, &self.node, Mode::Snapshot)
                 .await
                 .map_err(|e| StreamingError::Unreachable(Unreachable::from_string(e)))?;
-            let transfers = &self.snapshots.transfers;
-            let sender = SnapshotSender {
-                target: self.target,
-                contacts: &self.endpoint.contacts,
-                checksums: &self.checksums,
-                transfers,
-            };
+            let contacts = &endpoint.contacts;
+            let transfers = &snapshots.transfers;
+            let sender = SnapshotSender { target: self.target, contacts, checksums, transfers };
             let sent = sender.send(connection.frames, vote, &snapshot).await;
             let its_vote = sent.map_err(|e| StreamingError::Network(NetworkError::from_string(e)))?;
-            self.endpoint.contacts.acknowledged(self.target, vote.leader_id.term, index);
+            contacts.acknowledged(self.target, vote.leader_id.term, index);
             Ok(SnapshotResponse::new(its_vote))
         };
         tokio::select! {
