@@ -187,11 +187,7 @@ impl PeerServer {
         let replica = &*self.replica;
         match request {
             Request::Append(append) => {
-                replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
-                let request = match append.into_request().map_err(io::Error::other).and_then(|request| {
-                    self.check_append(&request)?;
-                    Ok(request)
-                }) {
+                let request = match self.accept_append(append) {
                     Ok(request) => request,
                     Err(error) => return Reply::Failed(error.to_string()),
                 };
@@ -269,11 +265,15 @@ impl PeerServer {
         }
     }
 
-    /// Stops this replica if a current or newer leader's append contradicts the entries committed here.
-    fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+    /// Notes the sender of `append` as a leader, and decodes its entries. Stops this replica if a current or
+    /// newer leader contradicts the entries committed here.
+    fn accept_append(&self, append: Append) -> io::Result<AppendEntriesRequest<TypeConfig>> {
+        self.replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
+        let request = append.into_request().map_err(io::Error::other)?;
         let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let committed = self.replica.storage.log.committed();
-        self.check_leader(request.vote, contradicts(committed, ids), committed)
+        self.check_leader(request.vote, contradicts(committed, ids), committed)?;
+        Ok(request)
     }
 
     fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
@@ -296,10 +296,7 @@ impl PeerServer {
         let mut results = std::pin::pin!(self.replica.raft.stream_append(ReceiverStream::new(queue)));
         let reader = async {
             while let Some(frame) = stream.next().await {
-                let append: Append = decode(&frame?).map_err(io::Error::other)?;
-                self.replica.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
-                let request = append.into_request().map_err(io::Error::other)?;
-                self.check_append(&request)?;
+                let request = self.accept_append(decode(&frame?).map_err(io::Error::other)?)?;
                 if requests.send(request).await.is_err() {
                     break;
                 }

@@ -2,7 +2,7 @@
 
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
 use crate::cluster_view::checksum_notes::{self, Note};
-use crate::identity::naming::PEERS_KNOWN_MAX;
+use crate::identity::naming::insert_bounded;
 use holdfast_state::cluster::checksums::Published;
 use holdfast_state::entry::Refusal;
 use holdfast_tables::CHECKSUMS_KEPT;
@@ -75,10 +75,8 @@ impl Checksums {
     }
 
     pub fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
-        let mut seen = self.seen();
-        if seen.others.len() < PEERS_KNOWN_MAX || seen.others.contains_key(&member) {
-            seen.others.insert(member, published.into_iter().take(CHECKSUMS_KEPT).collect());
-        }
+        let published = published.into_iter().take(CHECKSUMS_KEPT).collect();
+        insert_bounded(&mut self.seen().others, member, published);
     }
 
     pub fn status(&self) -> ChecksumStatus {

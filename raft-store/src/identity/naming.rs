@@ -11,6 +11,7 @@
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::LeaseConfig;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -32,6 +33,13 @@ pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
 
 /// The prefix of the extra entry in [`Founding::members`] that carries the longest allowed ttl.
 const MAX_TTL_ENTRY: &str = "max-ttl=";
+
+/// Inserts unless `map` has [`PEERS_KNOWN_MAX`] other peers. Senders can make up ids, so a bound is needed.
+pub fn insert_bounded<K: Ord, V>(map: &mut BTreeMap<K, V>, peer: K, value: V) {
+    if map.len() < PEERS_KNOWN_MAX || map.contains_key(&peer) {
+        map.insert(peer, value);
+    }
+}
 
 /// A random id that is stored when the log's database is created, and lost only with that database.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]

@@ -3,9 +3,8 @@
 use crate::raft::types::Member;
 use crate::transport::client::{Connection, connect};
 use crate::transport::endpoint::Endpoint;
-use crate::transport::frames::tcp_info;
+use crate::transport::frames::{rpc_frame, tcp_info};
 use crate::transport::wire::{Mode, Request};
-use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use holdfast_tables::codec::encode;
 use parking_lot::Mutex;
@@ -44,9 +43,9 @@ impl Probes {
         let segment = tcp_info(socket.as_raw_fd()).map_or(0, |info| info.tcpi_snd_mss as usize);
         let request = Request::Probe(vec![0; bytes.max(segment.min(SEGMENT_BYTES_MAX))]);
         // One request is in flight at a time, so its id does not matter.
-        let frame = [&[0_u8; 8][..], &encode(&request)].concat();
+        let frame = rpc_frame(0, &encode(&request));
         let began = Instant::now();
-        connection.frames.send(Bytes::from(frame)).await.ok()?;
+        connection.frames.send(frame).await.ok()?;
         connection.frames.next().await?.ok()?;
         let took = began.elapsed();
         self.0.lock().insert(target, (node, connection));

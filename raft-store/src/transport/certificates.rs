@@ -8,7 +8,7 @@
 
 use super::wire::{Greeting, Refusal};
 use crate::identity::address::{MemberAddrs, host};
-use holdfast_tables::codec::{decode_small, encode};
+use holdfast_tables::codec::encode;
 use holdfast_tls::CertificateDer;
 
 /// The number of the greeting extension that carries the members' addresses.
@@ -20,8 +20,7 @@ pub fn tell<T>(greeting: &mut Greeting<T>, addrs: &MemberAddrs) {
 
 /// Returns the members' addresses from a greeting. An unreadable extension counts as absent.
 pub fn told<T>(greeting: &Greeting<T>) -> Option<MemberAddrs> {
-    let (_, bytes) = greeting.extensions.iter().find(|(number, _)| *number == MEMBER_ADDRS)?;
-    decode_small(bytes).ok()
+    greeting.extension(MEMBER_ADDRS)
 }
 
 /// Returns the names of member `id`, one of which its certificate must have.

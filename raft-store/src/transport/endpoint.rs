@@ -10,7 +10,7 @@ use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
 use crate::cluster_view::membership::MembershipView;
 use crate::identity::address::MemberAddrs;
-use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
+use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, Start, Starts, insert_bounded};
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_tls::{CertificateDer, PeerTls};
@@ -237,8 +237,8 @@ impl Endpoint {
         self.seen.send_if_modified(|seen| {
             let newest = seen.get(&identity).copied();
             may = newest.is_none_or(|newest| starts.include(newest));
-            if may && (seen.len() < PEERS_KNOWN_MAX || newest.is_some()) {
-                seen.insert(identity, starts.last());
+            if may {
+                insert_bounded(seen, identity, starts.last());
             }
             may && newest != Some(starts.last())
         });
@@ -261,10 +261,7 @@ impl Endpoint {
             tracing::debug!(from = id, %refusal, "refused a peer again");
         } else {
             tracing::warn!(from = id, disk = %identity, %refusal, "refused a peer");
-            // Bound the map, since senders can make up ids.
-            if refused.len() < PEERS_KNOWN_MAX || refused.contains_key(&id) {
-                refused.insert(id, refusal.clone());
-            }
+            insert_bounded(&mut refused, id, refusal.clone());
         }
     }
 

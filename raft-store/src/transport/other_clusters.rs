@@ -8,7 +8,7 @@ use super::wire::{Greeting, Hello};
 use crate::api::OtherCluster;
 use crate::identity::naming::MEMBERS_MAX;
 use holdfast_tables::RestoreOrigin;
-use holdfast_tables::codec::{decode_small, encode};
+use holdfast_tables::codec::encode;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -86,9 +86,7 @@ impl OtherClusters {
 
     /// Records whether `response`, from the address of `member`, came from a restored copy of `cluster_id`.
     pub fn learn<T>(&self, cluster_id: &str, member: u64, peer_addr: &str, response: &Greeting<T>) {
-        let extension = response.extensions.iter().find(|(number, _)| *number == RESTORE_ORIGIN);
-        let origin = extension.and_then(|(_, bytes)| decode_small::<RestoreOrigin>(bytes).ok());
-        let successor = origin.filter(|origin| {
+        let successor = response.extension::<RestoreOrigin>(RESTORE_ORIGIN).filter(|origin| {
             origin.cluster_id.len() <= TEXT_BYTES_MAX && origin.succeeds(cluster_id, self.own.lock().as_ref())
         });
         let mut responders = self.responders.lock();

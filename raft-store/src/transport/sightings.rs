@@ -9,9 +9,9 @@
 
 use super::wire::Greeting;
 use crate::identity::address::host;
-use crate::identity::naming::PEERS_KNOWN_MAX;
+use crate::identity::naming::{PEERS_KNOWN_MAX, insert_bounded};
 use bincode::{Decode, Encode};
-use holdfast_tables::codec::{OneVersion, decode_small, encode};
+use holdfast_tables::codec::{OneVersion, encode};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,13 +30,6 @@ pub struct Sightings {
     own: Mutex<Sources>,
     /// The members' source addresses that peers have reported, by the reporting peer.
     reported: Mutex<BTreeMap<u64, Sources>>,
-}
-
-/// Inserts unless the map is full. The bound is needed because senders can make up ids.
-fn insert_bounded<T>(map: &mut BTreeMap<u64, T>, id: u64, value: T) {
-    if map.len() < PEERS_KNOWN_MAX || map.contains_key(&id) {
-        map.insert(id, value);
-    }
 }
 
 impl Sightings {
@@ -58,8 +51,7 @@ impl Sightings {
 
     /// Records where member `by` has seen others connect from. Unreadable data in `greeting` is ignored.
     pub fn learn<T>(&self, by: u64, greeting: &Greeting<T>) {
-        let extension = greeting.extensions.iter().find(|(number, _)| *number == SIGHTINGS);
-        let sources = extension.and_then(|(_, bytes)| decode_small::<Sources>(bytes).ok());
+        let sources = greeting.extension::<Sources>(SIGHTINGS);
         if let Some(sources) = sources.filter(|sources| sources.0.len() <= PEERS_KNOWN_MAX) {
             insert_bounded(&mut self.reported.lock(), by, sources);
         }

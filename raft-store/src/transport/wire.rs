@@ -16,7 +16,7 @@ use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
 use holdfast_tables::StateError;
-use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN, OneVersion, PROGRAM};
+use holdfast_tables::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_MIN, OneVersion, PROGRAM, decode_small};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
@@ -77,6 +77,12 @@ pub struct Greeting<T> {
 impl<T> Greeting<T> {
     pub fn new(content: T) -> Self {
         Self { versions: Versions::own(), content, extensions: Vec::new() }
+    }
+
+    /// Decodes the extension with `number`. An unreadable one counts as absent.
+    pub fn extension<E: OneVersion>(&self, number: u16) -> Option<E> {
+        let (_, bytes) = self.extensions.iter().find(|(found, _)| *found == number)?;
+        decode_small(bytes).ok()
     }
 }
 
