@@ -23,7 +23,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -112,17 +112,11 @@ impl Sink {
         if Instant::now() >= self.ends {
             return Err(late("the backup took too long"));
         }
-        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the reader of the backup has disconnected");
-        match self.sender.try_send(Ok(Bytes::from(bytes))) {
+        match self.runtime.block_on(self.sender.send_timeout(Ok(Bytes::from(bytes)), STALL)) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Closed(_)) => Err(gone()),
-            Err(TrySendError::Full(bytes)) => {
-                let wait = async { tokio::time::timeout(STALL, self.sender.send(bytes)).await };
-                match self.runtime.block_on(wait) {
-                    Ok(Ok(())) => Ok(()),
-                    Ok(Err(_)) => Err(gone()),
-                    Err(_) => Err(late("the reader of the backup has stopped reading")),
-                }
+            Err(SendTimeoutError::Timeout(_)) => Err(late("the reader of the backup has stopped reading")),
+            Err(SendTimeoutError::Closed(_)) => {
+                Err(io::Error::new(io::ErrorKind::BrokenPipe, "the reader of the backup has disconnected"))
             }
         }
     }

@@ -47,21 +47,12 @@ impl Checksums {
             return Err(storage("opening the data directory", dir)(why));
         }
         let note = checksum_notes::read_note(dir).map_err(reading())?;
-        let this = Self::default();
-        {
-            let mut seen = this.seen();
-            seen.split = note.as_ref().map(|note| note.index);
-            if let Some(note) = &note {
-                seen.status = ChecksumStatus {
-                    state: ChecksumState::Split,
-                    index: note.index,
-                    values: note.values.clone(),
-                    differing: Vec::new(),
-                };
-            }
-            seen.note = note;
-        }
-        Ok(this)
+        let Some(note) = note else { return Ok(Self::default()) };
+        let index = note.index;
+        let values = note.values.clone();
+        let status = ChecksumStatus { state: ChecksumState::Split, index, values, differing: Vec::new() };
+        let known = KnownChecksums { split: Some(index), status, note: Some(note), ..Default::default() };
+        Ok(Self { known: Mutex::new(known), ..Self::default() })
     }
 
     pub fn seen(&self) -> MutexGuard<'_, KnownChecksums> {

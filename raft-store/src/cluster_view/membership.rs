@@ -126,10 +126,8 @@ impl MembershipView {
     /// Resolves a grace period after member `id` is removed.
     pub async fn until_gone(&self, id: u64) {
         let mut applied = self.applied.subscribe();
-        if applied.wait_for(|applied| applied.is_gone(id)).await.is_err() {
-            // Unreachable, because `self` owns the sender.
-            std::future::pending::<()>().await;
-        }
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = applied.wait_for(|applied| applied.is_gone(id)).await;
         tokio::time::sleep(REMOVAL_GRACE).await;
     }
 

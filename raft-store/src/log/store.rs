@@ -231,11 +231,10 @@ impl LogStore {
         if on_disk.is_empty() {
             return Ok(from_memory);
         }
-        let mut entries = match self.read_disk(on_disk.start, on_disk.end, bytes_max)? {
-            (entries, true) => entries,
-            (entries, false) => return Ok(entries),
-        };
-        entries.append(&mut from_memory);
+        let (mut entries, is_complete) = self.read_disk(on_disk.start, on_disk.end, bytes_max)?;
+        if is_complete {
+            entries.append(&mut from_memory);
+        }
         Ok(entries)
     }
 
@@ -312,7 +311,7 @@ impl LogStore {
         };
         let mut stamp_ms = 0;
         while at > purged {
-            if let Some(stamp) = self.read(at, at + 1, 1, usize::MAX)?.first().and_then(LogEntry::stamp) {
+            if let Some(stamp) = self.entry(at)?.and_then(|entry| entry.stamp()) {
                 stamp_ms = stamp.cluster_time_ms;
                 break;
             }

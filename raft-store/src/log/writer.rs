@@ -123,10 +123,7 @@ pub fn write_batch(
         tracing::error!(%error, "writing the log failed");
         *failed = Some(error.to_string());
     }
-    let outcome = || match &result {
-        Ok(()) => Ok(()),
-        Err(error) => Err(io_error(error)),
-    };
+    let outcome = || result.as_ref().copied().map_err(io_error);
     let mut go_on = true;
     for op in batch_ops {
         match op {

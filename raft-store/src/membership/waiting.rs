@@ -154,10 +154,8 @@ impl WaitingInner {
         let mut naming = self.naming.subscribe();
         let named =
             |naming: &Option<Naming>| naming.as_ref().is_some_and(|naming| !naming.is_unfinished_init());
-        if naming.wait_for(named).await.is_err() {
-            // Unreachable, because `self` owns the sender.
-            std::future::pending::<()>().await;
-        }
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = naming.wait_for(named).await;
     }
 
     fn reason(&self) -> String {

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A complete snapshot's directory. Once replaced, it is deleted when the last reference is dropped.
+#[derive(Debug)]
 pub struct SnapshotDir {
     pub path: PathBuf,
     replaced: AtomicBool,
@@ -31,12 +32,6 @@ impl SnapshotDir {
     /// Wraps a directory that is deleted on drop, unless it has been renamed by then.
     pub fn temporary(path: PathBuf) -> Arc<Self> {
         Arc::new(Self { path, replaced: AtomicBool::new(true) })
-    }
-}
-
-impl std::fmt::Debug for SnapshotDir {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SnapshotDir({})", self.path.display())
     }
 }
 
@@ -56,6 +51,7 @@ impl Drop for SnapshotDir {
 
 pub type SnapshotData = Arc<SnapshotDir>;
 
+#[derive(Default)]
 pub struct Snapshots {
     root: PathBuf,
     next: AtomicU64,
@@ -131,16 +127,8 @@ impl Snapshots {
             }
             None => None,
         };
-        Ok(Self {
-            root: root.to_owned(),
-            next: AtomicU64::new(1),
-            current: Mutex::new(current),
-            publishing: Mutex::default(),
-            transfers: Transfers::default(),
-            closed: AtomicBool::new(false),
-            paused: AtomicBool::new(false),
-            lacks_space: AtomicBool::new(false),
-        })
+        let current = Mutex::new(current);
+        Ok(Self { root: root.to_owned(), next: AtomicU64::new(1), current, ..Self::default() })
     }
 
     pub fn root(&self) -> &Path {

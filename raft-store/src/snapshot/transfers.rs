@@ -4,7 +4,7 @@
 //! past the entries that the follower needs next. Under heavy writes the follower would then never catch up.
 //! The deferral is bounded ([`Transfers::hold`]).
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -55,15 +55,11 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Transfer>> {
-        self.transfers.lock()
-    }
-
     /// Records progress in sending `target` the snapshot that ends at `index`.
     pub fn progressed(&self, target: u64, index: u64, snapshot_bytes: u64) {
         let now = Instant::now();
         let begun = Transfer::new(index, now, self.appended_bytes.load(Ordering::Relaxed), snapshot_bytes);
-        let mut transfers = self.all();
+        let mut transfers = self.transfers.lock();
         let transfer = transfers.entry(target).or_insert(begun);
         if transfer.index != index || transfer.done {
             *transfer = begun;
@@ -73,7 +69,7 @@ impl Transfers {
 
     /// Records that `target` has installed its snapshot.
     pub fn arrived(&self, target: u64) {
-        if let Some(transfer) = self.all().get_mut(&target) {
+        if let Some(transfer) = self.transfers.lock().get_mut(&target) {
             (transfer.done, transfer.last) = (true, Instant::now());
         }
     }
@@ -90,7 +86,7 @@ impl Transfers {
     /// Returns whether a new snapshot must be deferred for a current or just finished transfer.
     pub fn hold(&self) -> bool {
         let now = Instant::now();
-        let mut transfers = self.all();
+        let mut transfers = self.transfers.lock();
         // Forget only idle transfers. An active one that is past its limits would return with fresh limits.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
@@ -155,7 +151,7 @@ mod tests {
         assert!(transfers.hold());
         transfers.arrived(2);
         assert!(transfers.hold(), "for a moment");
-        if let Some(transfer) = transfers.all().get_mut(&2) {
+        if let Some(transfer) = transfers.transfers.lock().get_mut(&2) {
             transfer.last -= TRANSFER_GRACE;
         }
         assert!(!transfers.hold());

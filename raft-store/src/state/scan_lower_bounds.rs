@@ -15,7 +15,7 @@
 //! also bumps the generation before and after, so that no earlier or concurrent scan raises a bound.
 
 use holdfast_tables::Table;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 #[derive(Debug)]
 struct VersionedBounds {
@@ -54,30 +54,26 @@ pub struct Writing<'a>(&'a LowerBounds);
 
 impl Drop for Writing<'_> {
     fn drop(&mut self) {
-        self.0.known().generation += 1;
+        self.0.0.lock().generation += 1;
     }
 }
 
 impl LowerBounds {
-    fn known(&self) -> MutexGuard<'_, VersionedBounds> {
-        self.0.lock()
-    }
-
     /// Returns a table's bound. Take RocksDB's snapshot next; use the bound only if it [`Self::still_holds`].
     pub fn read(&self, table: Table) -> Reading {
-        let known = self.known();
+        let known = self.0.lock();
         Reading { table, generation: known.generation, bound: known.bounds[table as usize].clone() }
     }
 
     /// Returns true if no write has begun or ended since `reading` was taken.
     pub fn still_holds(&self, reading: &Reading) -> bool {
-        self.known().generation == reading.generation
+        self.0.lock().generation == reading.generation
     }
 
     /// Raises a table's lower bound to `first`, the lowest key in a database snapshot. Does nothing if a
     /// write was in progress at `reading` or has begun since.
     pub fn raise(&self, reading: &Reading, first: &[u8]) {
-        let mut known = self.known();
+        let mut known = self.0.lock();
         let is_writing = reading.generation % 2 == 1;
         let bound = &known.bounds[reading.table as usize];
         if !is_writing && known.generation == reading.generation && first > bound.as_slice() {
@@ -88,7 +84,7 @@ impl LowerBounds {
     /// Begins a write, and lowers the bounds to `rows`, which must include each written table's lowest key.
     /// Writes must not overlap.
     pub fn write<'a>(&self, rows: impl IntoIterator<Item = (Table, &'a [u8])>) -> Writing<'_> {
-        let mut known = self.known();
+        let mut known = self.0.lock();
         assert!(known.generation.is_multiple_of(2), "two writes to the state at once");
         known.generation += 1;
         for (table, key) in rows {

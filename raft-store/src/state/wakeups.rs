@@ -4,8 +4,6 @@
 //! replica, although followers hardly ever have a waiter.
 
 use holdfast_state::entry::Wakeup;
-use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 type Listener = Box<dyn Fn(&[Wakeup]) + Send + Sync>;
@@ -13,24 +11,14 @@ type Listener = Box<dyn Fn(&[Wakeup]) + Send + Sync>;
 #[derive(Default)]
 pub struct Wakeups {
     listener: OnceLock<Listener>,
-    /// The number of live [`RenewalsWanted`] guards.
-    renewals_wanted: Arc<AtomicUsize>,
+    /// Counts the live [`RenewalsWanted`] guards: each holds one clone of this `Arc`.
+    renewals_wanted: Arc<()>,
 }
 
 /// A guard that makes the listener receive key renewals too, until it is dropped.
 #[derive(Debug)]
-pub struct RenewalsWanted(Arc<AtomicUsize>);
-
-impl Drop for RenewalsWanted {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl fmt::Debug for Wakeups {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Wakeups").field(&self.listener.get().is_some()).finish()
-    }
+pub struct RenewalsWanted {
+    _count: Arc<()>,
 }
 
 impl Wakeups {
@@ -44,12 +32,11 @@ impl Wakeups {
     }
 
     pub fn want_renewals(&self) -> RenewalsWanted {
-        self.renewals_wanted.fetch_add(1, Ordering::Relaxed);
-        RenewalsWanted(Arc::clone(&self.renewals_wanted))
+        RenewalsWanted { _count: Arc::clone(&self.renewals_wanted) }
     }
 
     pub fn tells_renewals(&self) -> bool {
-        self.renewals_wanted.load(Ordering::Relaxed) > 0
+        Arc::strong_count(&self.renewals_wanted) > 1
     }
 
     pub fn tell(&self, effects: &[Wakeup]) {

@@ -61,8 +61,8 @@ pub(crate) fn offload_disk_work(work: impl FnOnce() + Send + 'static) {
 /// The raft thread's handle. Dropping it ends the thread and all of its tasks soon after.
 pub struct RaftThread {
     handle: Handle,
-    end: Option<oneshot::Sender<()>>,
-    thread: Option<std::thread::JoinHandle<()>>,
+    end: oneshot::Sender<()>,
+    thread: std::thread::JoinHandle<()>,
 }
 
 impl RaftThread {
@@ -75,7 +75,7 @@ impl RaftThread {
             // Let this thread block on the disk again, since dropping its tasks may close files.
             IS_RAFT.set(false);
         })?;
-        Ok(Self { handle, end: Some(end), thread: Some(thread) })
+        Ok(Self { handle, end, thread })
     }
 
     pub fn handle(&self) -> &Handle {
@@ -88,11 +88,9 @@ impl RaftThread {
     }
 
     /// Stops the thread and joins it. Must not be called on the raft thread itself.
-    pub fn end(mut self) {
-        drop(self.end.take());
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
+    pub fn end(self) {
+        drop(self.end);
+        if self.thread.join().is_err() {
             tracing::error!("the raft thread panicked");
         }
     }

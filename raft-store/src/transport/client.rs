@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Most requests that are queued for writing on one connection.
 const WRITE_QUEUE_MAX: usize = 1024;
@@ -137,17 +137,12 @@ async fn within_time<T>(addr: &str, work: impl Future<Output = Result<T, String>
 }
 
 struct Live {
+    /// Ends the connection's task when it is cancelled or dropped.
+    cancel: DropGuard,
     writes: mpsc::Sender<Bytes>,
     pending: Arc<Mutex<PendingRequests<oneshot::Sender<Reply>>>>,
     heard_boot_ms: Arc<AtomicU64>,
     closed: Arc<AtomicBool>,
-    cancel: CancellationToken,
-}
-
-impl Drop for Live {
-    fn drop(&mut self) {
-        self.cancel.cancel();
-    }
 }
 
 /// Multiplexes requests to one peer over one connection, which is opened lazily and reopened if it breaks.
@@ -257,7 +252,7 @@ impl Live {
     fn close_if_silent(&self) {
         if since_ms(self.heard_boot_ms.load(Ordering::Relaxed)) >= SILENCE_MS_MAX {
             self.closed.store(true, Ordering::Release);
-            self.cancel.cancel();
+            self.cancel.token().cancel();
         }
     }
 }
@@ -285,12 +280,12 @@ fn start(Connection { frames, .. }: Connection) -> Live {
         pending: Arc::default(),
         heard_boot_ms: Arc::new(AtomicU64::new(boot_ms())),
         closed: Arc::default(),
-        cancel: CancellationToken::new(),
+        cancel: CancellationToken::new().drop_guard(),
     };
     let pending = live.pending.clone();
     let heard = live.heard_boot_ms.clone();
     let closed = live.closed.clone();
-    let cancel = live.cancel.clone();
+    let cancel = live.cancel.token().clone();
     let reader = async move {
         while let Some(Ok(frame)) = stream.next().await {
             heard.store(boot_ms(), Ordering::Relaxed);

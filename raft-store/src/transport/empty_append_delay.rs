@@ -63,20 +63,12 @@ impl EmptyAppendDelay {
     }
 
     pub fn offer_all(&mut self, requests: impl IntoIterator<Item = Request>) -> Vec<Request> {
-        let mut now = Vec::new();
-        for request in requests {
-            now.extend(self.offer(request));
-        }
-        now
+        requests.into_iter().flat_map(|request| self.offer(request)).collect()
     }
 
     /// Takes the held request, so that it can be sent now.
     pub fn release(&mut self) -> Option<Request> {
-        let held = self.held.take();
-        if let Some(held) = &held {
-            self.note(held);
-        }
-        held
+        self.held.take().inspect(|held| self.note(held))
     }
 
     pub fn is_holding(&self) -> bool {

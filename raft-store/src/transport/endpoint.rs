@@ -248,10 +248,8 @@ impl Endpoint {
     /// Resolves when a process on disk `identity` is seen that started later than `than`.
     pub async fn until_restarted(&self, identity: DiskIdentity, than: Start) {
         let mut seen = self.seen.subscribe();
-        if seen.wait_for(|seen| seen.get(&identity).is_some_and(|now| *now != than)).await.is_err() {
-            // Unreachable, because `self` owns the sender.
-            std::future::pending::<()>().await;
-        }
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = seen.wait_for(|seen| seen.get(&identity).is_some_and(|now| *now != than)).await;
     }
 
     /// Logs a refused hello, but each refusal only once: a refused member retries many times a second.
