@@ -9,13 +9,13 @@ pub fn each_files_record(
     source: impl Read,
     mut visit: impl FnMut(&str, &str, FilesRecord),
 ) -> Result<(), BackupError> {
-    let bad = |why: String| BackupError::Content(format!("a record of table {}: {why}", Table::Files.name()));
     let mut reader = Reader::open(source)?;
     while let Some(rows) = reader.next_rows()? {
         for row in rows.iter().filter(|row| row.table == Table::Files) {
-            let (namespace, name) =
-                row_keys::split_pair(&row.key).ok_or_else(|| bad("it has no key".into()))?;
-            visit(namespace, name, decode(&row.value).map_err(|error| bad(error.to_string()))?);
+            let (namespace, name) = row_keys::split_pair(&row.key)
+                .ok_or_else(|| BackupError::record(row.table, "it has no key"))?;
+            let record = decode(&row.value).map_err(|error| BackupError::record(row.table, error))?;
+            visit(namespace, name, record);
         }
     }
     Ok(())

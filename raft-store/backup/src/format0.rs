@@ -193,25 +193,14 @@ struct Key {
 
 impl From<Key> for KeyRecord {
     fn from(old: Key) -> Self {
-        let Key {
-            tag,
-            backend_id: id,
-            drone_id,
-            token,
-            allow_renew,
-            acquired_at_ms,
-            expires_at_ms,
-            indexed_at_ms,
-        } = old;
-        let holder = KeyHolder::Backend { id, drone_id };
         Self {
-            tag,
-            holder,
-            token,
-            allow_renew,
-            acquired_at_ms,
-            expires_at_ms,
-            indexed_at_ms,
+            tag: old.tag,
+            holder: KeyHolder::Backend { id: old.backend_id, drone_id: old.drone_id },
+            token: old.token,
+            allow_renew: old.allow_renew,
+            acquired_at_ms: old.acquired_at_ms,
+            expires_at_ms: old.expires_at_ms,
+            indexed_at_ms: old.indexed_at_ms,
             claim: None,
             client: None,
             is_managed: false,

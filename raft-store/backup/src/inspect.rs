@@ -5,7 +5,9 @@ use holdfast_keys::KeyRecord;
 use holdfast_state::access::AccessTokenRecord;
 use holdfast_state::backends::{BackendRecord, DroneRecord};
 use holdfast_tables::codec::decode;
-use holdfast_tables::{ClusterRecord, ProgressRecord, RestoredRecord, Table, WallClockRecord, row_keys};
+use holdfast_tables::{
+    ClusterRecord, ProgressRecord, RestoredRecord, StateError, Table, WallClockRecord, row_keys,
+};
 use holdfast_types::lineage::{KnownState, StatePosition};
 use holdfast_types::time::ClusterTime;
 use holdfast_types::{AccessRole, BackendStatus, LeaseConfig};
@@ -77,7 +79,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
     let mut counts = Counts::default();
     while let Some(rows) = reader.next_rows()? {
         for row in &rows {
-            counts.add(row)?;
+            counts.add(row).map_err(|error| BackupError::record(row.table, error))?;
         }
     }
     let header = reader.header().clone();
@@ -141,42 +143,33 @@ struct Counts {
 }
 
 impl Counts {
-    fn add(&mut self, row: &Row) -> Result<(), BackupError> {
-        let bad = |error: holdfast_tables::StateError| {
-            BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
-        };
+    fn add(&mut self, row: &Row) -> Result<(), StateError> {
         match row.table {
-            Table::Meta if row.key == row_keys::CLUSTER => {
-                self.cluster = Some(decode(&row.value).map_err(bad)?)
-            }
-            Table::Meta if row.key == row_keys::PROGRESS => {
-                self.progress = Some(decode(&row.value).map_err(bad)?)
-            }
+            Table::Meta if row.key == row_keys::CLUSTER => self.cluster = Some(decode(&row.value)?),
+            Table::Meta if row.key == row_keys::PROGRESS => self.progress = Some(decode(&row.value)?),
             Table::Meta if row.key == row_keys::RESTORED => {
-                let restored = decode::<RestoredRecord>(&row.value).map_err(bad)?;
+                let restored = decode::<RestoredRecord>(&row.value)?;
                 self.acquisitions_from_ms = restored.acquisitions_from_ms;
                 self.restored_from = Some(restored.fork());
                 self.formed_at_ms =
                     restored.acquisitions_from_ms.map(|ms| ms.saturating_sub(restored.quarantine_ms));
             }
-            Table::Meta if row.key == row_keys::WALL_CLOCK => {
-                self.wall_clock = decode(&row.value).map_err(bad)?
-            }
+            Table::Meta if row.key == row_keys::WALL_CLOCK => self.wall_clock = decode(&row.value)?,
             Table::Keys => {
-                decode::<KeyRecord>(&row.value).map_err(bad)?;
+                decode::<KeyRecord>(&row.value)?;
                 self.keys += 1;
             }
             Table::Backends => {
-                let backend = decode::<BackendRecord>(&row.value).map_err(bad)?;
+                let backend = decode::<BackendRecord>(&row.value)?;
                 self.backends += 1;
                 self.live += u64::from(backend.state().status() != BackendStatus::Terminated);
             }
             Table::Drones => {
-                decode::<DroneRecord>(&row.value).map_err(bad)?;
+                decode::<DroneRecord>(&row.value)?;
                 self.drones += 1;
             }
             Table::AccessTokens => {
-                let token = decode::<AccessTokenRecord>(&row.value).map_err(bad)?;
+                let token = decode::<AccessTokenRecord>(&row.value)?;
                 self.access_tokens.insert(token.name, token.grant.role);
             }
             _ => {}

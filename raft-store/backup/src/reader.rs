@@ -7,7 +7,11 @@ use crate::{
 use holdfast_tables::Table;
 use holdfast_tables::codec::{check_level, decode};
 use sha2::{Digest, Sha256};
+use std::fmt::Display;
 use std::io::{self, Read};
+
+/// The size of [`MAGIC`] and the format number.
+const BEGINNING_BYTES: usize = 12;
 
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -34,6 +38,12 @@ pub enum BackupError {
     Content(String),
 }
 
+impl BackupError {
+    pub(crate) fn record(table: Table, problem: impl Display) -> Self {
+        Self::Content(format!("a record of table {}: {problem}", table.name()))
+    }
+}
+
 struct Frames<R> {
     source: R,
     at: u64,
@@ -49,18 +59,12 @@ pub struct Reader<R> {
     trailer: Option<Trailer>,
 }
 
-/// Fills `bytes` unless the source ends first. Returns how many bytes were read.
-fn fill(source: &mut impl Read, bytes: &mut [u8]) -> io::Result<usize> {
-    let mut have = 0;
-    while have < bytes.len() {
-        match source.read(&mut bytes[have..]) {
-            Ok(0) => break,
-            Ok(read) => have += read,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(have)
+/// Reads `length` bytes, or fewer if the source ends first.
+fn read_up_to(source: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
+    // Cap the capacity, so that a corrupt length does not allocate more memory than the file can fill.
+    let mut bytes = Vec::with_capacity(length.min(1 << 20));
+    source.take(length as u64).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 fn table(number: u8) -> Option<Table> {
@@ -68,29 +72,24 @@ fn table(number: u8) -> Option<Table> {
 }
 
 impl<R: Read> Frames<R> {
-    fn next(&mut self, what: &'static str) -> Result<Vec<u8>, BackupError> {
-        let begins = self.at;
-        let mut head = [0; FRAME_HEADER_BYTES];
-        let have = fill(&mut self.source, &mut head)?;
-        self.at += have as u64;
-        if have < head.len() {
+    /// Reads exactly `length` bytes. `what` names them if the backup is truncated.
+    fn read(&mut self, length: usize, what: &'static str) -> Result<Vec<u8>, BackupError> {
+        let bytes = read_up_to(&mut self.source, length)?;
+        self.at += bytes.len() as u64;
+        if bytes.len() < length {
             return Err(BackupError::CutOff { at: self.at, what });
         }
+        Ok(bytes)
+    }
+
+    fn next(&mut self, what: &'static str) -> Result<Vec<u8>, BackupError> {
+        let begins = self.at;
+        let head = self.read(FRAME_HEADER_BYTES, what)?;
         let length = u32::from_le_bytes([head[0], head[1], head[2], head[3]]) as usize;
         if length == 0 || length > FRAME_BYTES_MAX {
             return Err(BackupError::Frame { at: begins, problem: format!("claims to have {length} bytes") });
         }
-        // Read in steps, so that a corrupt length does not allocate more memory than the file can fill.
-        let mut payload = Vec::new();
-        while payload.len() < length {
-            let from = payload.len();
-            payload.resize(length.min(from + (1 << 20)), 0);
-            let have = fill(&mut self.source, &mut payload[from..])?;
-            self.at += have as u64;
-            if from + have < payload.len() {
-                return Err(BackupError::CutOff { at: self.at, what });
-            }
-        }
+        let payload = self.read(length, what)?;
         if crc32fast::hash(&payload) != u32::from_le_bytes([head[4], head[5], head[6], head[7]]) {
             return Err(BackupError::Frame { at: begins, problem: "has a wrong checksum".to_owned() });
         }
@@ -103,20 +102,19 @@ impl<R: Read> Frames<R> {
 impl<R: Read> Reader<R> {
     /// Reads and checks the header.
     pub fn open(mut source: R) -> Result<Self, BackupError> {
-        let mut first = [0; 12];
-        let have = fill(&mut source, &mut first)?;
-        if !first[..have].starts_with(&MAGIC[..have.min(8)]) || have == 0 {
+        let first = read_up_to(&mut source, BEGINNING_BYTES)?;
+        if first.is_empty() || !first.starts_with(&MAGIC[..first.len().min(MAGIC.len())]) {
             return Err(BackupError::NotABackup);
         }
-        if have < first.len() {
-            return Err(BackupError::CutOff { at: have as u64, what: "its beginning" });
+        if first.len() < BEGINNING_BYTES {
+            return Err(BackupError::CutOff { at: first.len() as u64, what: "its beginning" });
         }
         let format = u32::from_le_bytes([first[8], first[9], first[10], first[11]]);
         if format != FORMAT {
             return Err(BackupError::Format(format));
         }
         let mut hash = Sha256::new();
-        hash.update(first);
+        hash.update(&first);
         let mut frames = Frames { source, at: first.len() as u64, hash };
         let at = frames.at;
         let payload = frames.next("its header")?;
@@ -173,10 +171,9 @@ impl<R: Read> Reader<R> {
                 if trailer.sha256 != <[u8; 32]>::from(before.finalize()) || trailer.rows != self.rows {
                     return Err(BackupError::Digest);
                 }
-                let mut more = [0; 64];
-                let have = fill(&mut self.frames.source, &mut more)?;
-                if have > 0 {
-                    return Err(BackupError::TooLong(have as u64));
+                let more = read_up_to(&mut self.frames.source, 64)?;
+                if !more.is_empty() {
+                    return Err(BackupError::TooLong(more.len() as u64));
                 }
                 self.trailer = Some(trailer);
                 Ok(None)
@@ -191,9 +188,9 @@ impl<R: Read> Reader<R> {
         while !bytes.is_empty() {
             let Some((row, rest)) = self.row(bytes)? else { return Ok(None) };
             if self.header.format_level == format0::LEVEL {
-                let table = row.table.name();
+                let table = row.table;
                 format0::convert(row, self.header.cluster_time_ms, &mut rows)
-                    .map_err(|error| BackupError::Content(format!("a record of table {table}: {error}")))?;
+                    .map_err(|error| BackupError::record(table, error))?;
             } else {
                 rows.push(row);
             }

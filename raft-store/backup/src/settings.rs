@@ -21,9 +21,7 @@ fn digests(source: impl Read) -> Result<BTreeSet<(&'static str, Vec<u8>)>, Backu
     let mut reader = Reader::open(source)?;
     while let Some(rows) = reader.next_rows()? {
         for row in &rows {
-            let found = setting(row).map_err(|error| {
-                BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
-            })?;
+            let found = setting(row).map_err(|error| BackupError::record(row.table, error))?;
             let Some((kind, value)) = found else { continue };
             let hasher = hashers.entry(kind).or_default();
             for part in [&row.key, &value] {

@@ -49,12 +49,9 @@ impl Writer {
         if bytes >= FRAME_BYTES_MAX - FRAME_BYTES {
             return Err(format!("a row of table {} has {bytes} bytes", table.name()));
         }
-        let (Ok(key_bytes), Ok(value_bytes)) = (u32::try_from(key.len()), u32::try_from(value.len())) else {
-            return Err(format!("a row of table {} has {bytes} bytes", table.name()));
-        };
         self.payload.push(table as u8);
-        self.payload.extend_from_slice(&key_bytes.to_le_bytes());
-        self.payload.extend_from_slice(&value_bytes.to_le_bytes());
+        self.payload.extend_from_slice(&(key.len() as u32).to_le_bytes());
+        self.payload.extend_from_slice(&(value.len() as u32).to_le_bytes());
         self.payload.extend_from_slice(key);
         self.payload.extend_from_slice(value);
         self.rows += 1;
