@@ -3,7 +3,7 @@
 use crate::access::{AccessGrant, AccessRole};
 use crate::field_error::FieldError;
 use crate::limits::NAME_BYTES_MAX;
-use crate::names::check_name;
+use crate::names::{check_length, check_name};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -107,12 +107,6 @@ pub fn drone_name(machine: &str) -> String {
 
 /// Checks a machine's name, which must leave room for the prefix of its drone's name.
 pub fn check_machine_name(field: &'static str, value: &str) -> Result<(), FieldError> {
-    let bytes_max = NAME_BYTES_MAX - DRONE_PREFIX.len();
-    if value.len() > bytes_max {
-        return Err(FieldError::new(
-            field,
-            format!("is {} bytes, at most {bytes_max} are allowed", value.len()),
-        ));
-    }
+    check_length(field, value, NAME_BYTES_MAX - DRONE_PREFIX.len())?;
     check_name(field, value)
 }

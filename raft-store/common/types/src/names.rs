@@ -13,12 +13,7 @@ pub fn check_name(field: &'static str, value: &str) -> Result<(), FieldError> {
 }
 
 pub fn check_name_or_empty(field: &'static str, value: &str) -> Result<(), FieldError> {
-    if value.len() > NAME_BYTES_MAX {
-        return Err(FieldError::new(
-            field,
-            format!("is {} bytes, at most {NAME_BYTES_MAX} are allowed", value.len()),
-        ));
-    }
+    check_length(field, value, NAME_BYTES_MAX)?;
     if !value.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
         return Err(FieldError::new(field, "may contain only a-z, 0-9 and '-'"));
     }
@@ -79,12 +74,7 @@ pub fn check_cluster(field: &'static str, value: &str) -> Result<(), FieldError>
     if value.is_empty() {
         return Err(FieldError::new(field, "must not be empty"));
     }
-    if value.len() > CLUSTER_BYTES_MAX {
-        return Err(FieldError::new(
-            field,
-            format!("is {} bytes, at most {CLUSTER_BYTES_MAX} are allowed", value.len()),
-        ));
-    }
+    check_length(field, value, CLUSTER_BYTES_MAX)?;
     // Reject an interface number (`%2`), because cluster names appear in URLs.
     if split(value).is_none() || !value.is_ascii() || value.contains('%') {
         return Err(FieldError::new(
@@ -97,14 +87,17 @@ pub fn check_cluster(field: &'static str, value: &str) -> Result<(), FieldError>
 
 /// Checks free text: UTF-8 without control characters, at most `bytes_max` bytes.
 pub fn check_text(field: &'static str, value: &str, bytes_max: usize) -> Result<(), FieldError> {
-    if value.len() > bytes_max {
-        return Err(FieldError::new(
-            field,
-            format!("is {} bytes, at most {bytes_max} are allowed", value.len()),
-        ));
-    }
+    check_length(field, value, bytes_max)?;
     if value.chars().any(char::is_control) {
         return Err(FieldError::new(field, "must not contain control characters"));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_length(field: &'static str, value: &str, bytes_max: usize) -> Result<(), FieldError> {
+    if value.len() > bytes_max {
+        let problem = format!("is {} bytes, at most {bytes_max} are allowed", value.len());
+        return Err(FieldError::new(field, problem));
     }
     Ok(())
 }
