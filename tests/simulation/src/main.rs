@@ -112,8 +112,8 @@ impl Arguments {
         let (usual, broken_drone) = (Options::new(seed), self.broken_drone(seed));
         Options {
             minutes: self.minutes,
-            checks_identity: usual.checks_identity && !self.without_identity_check,
-            disks_lie: usual.disks_lie || self.disks_lie,
+            checks_identity: !self.without_identity_check,
+            disks_lie: self.disks_lie,
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
             has_files: self.built_in_store || self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
             has_built_in_store: self.built_in_store || usual.has_built_in_store,
