@@ -2,7 +2,7 @@
 
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
 use crate::cluster_view::checksum_notes::{self, Note};
-use crate::identity::naming::PEERS_KNOWN_MAX;
+use crate::identity::naming::insert_bounded;
 use holdfast_state::cluster::checksums::Published;
 use holdfast_state::entry::Refusal;
 use holdfast_tables::CHECKSUMS_KEPT;
@@ -47,21 +47,12 @@ impl Checksums {
             return Err(storage("opening the data directory", dir)(why));
         }
         let note = checksum_notes::read_note(dir).map_err(reading())?;
-        let this = Self::default();
-        {
-            let mut seen = this.seen();
-            seen.split = note.as_ref().map(|note| note.index);
-            if let Some(note) = &note {
-                seen.status = ChecksumStatus {
-                    state: ChecksumState::Split,
-                    index: note.index,
-                    values: note.values.clone(),
-                    differing: Vec::new(),
-                };
-            }
-            seen.note = note;
-        }
-        Ok(this)
+        let Some(note) = note else { return Ok(Self::default()) };
+        let index = note.index;
+        let values = note.values.clone();
+        let status = ChecksumStatus { state: ChecksumState::Split, index, values, differing: Vec::new() };
+        let known = KnownChecksums { split: Some(index), status, note: Some(note), ..Default::default() };
+        Ok(Self { known: Mutex::new(known), ..Self::default() })
     }
 
     pub fn seen(&self) -> MutexGuard<'_, KnownChecksums> {
@@ -75,10 +66,8 @@ impl Checksums {
     }
 
     pub fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
-        let mut seen = self.seen();
-        if seen.others.len() < PEERS_KNOWN_MAX || seen.others.contains_key(&member) {
-            seen.others.insert(member, published.into_iter().take(CHECKSUMS_KEPT).collect());
-        }
+        let published = published.into_iter().take(CHECKSUMS_KEPT).collect();
+        insert_bounded(&mut self.seen().others, member, published);
     }
 
     pub fn status(&self) -> ChecksumStatus {

@@ -22,7 +22,7 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 use crate::rocksdb::health::{background_errors, check_tables, scrub_table};
 use crate::system::files::{io_error, make_dir_atomically, sync_parent};
 use crate::system::io_timing::IoTimer;
-use crate::system::raft_thread::may_wait_for_disk;
+use crate::system::raft_thread::{may_wait_for_disk, run_blocking};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rocksdb::{Direction, IteratorMode};
@@ -231,11 +231,10 @@ impl LogStore {
         if on_disk.is_empty() {
             return Ok(from_memory);
         }
-        let mut entries = match self.read_disk(on_disk.start, on_disk.end, bytes_max)? {
-            (entries, true) => entries,
-            (entries, false) => return Ok(entries),
-        };
-        entries.append(&mut from_memory);
+        let (mut entries, is_complete) = self.read_disk(on_disk.start, on_disk.end, bytes_max)?;
+        if is_complete {
+            entries.append(&mut from_memory);
+        }
         Ok(entries)
     }
 
@@ -255,11 +254,11 @@ impl LogStore {
         // Hold off log truncations while reading. If one is already running, read without the lock, since
         // only committed entries are read at that time.
         let guard = self.shared.truncation.clone().try_read_owned();
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = run_blocking(move || {
             let _guard = guard;
             this.read(start, end, entries_max, bytes_max)
         });
-        reading.await.map_err(io_error)?
+        reading.await
     }
 
     /// Reads `[start, disk_end)` from disk. Also returns false if `bytes_max` cut the result short.
@@ -312,7 +311,7 @@ impl LogStore {
         };
         let mut stamp_ms = 0;
         while at > purged {
-            if let Some(stamp) = self.read(at, at + 1, 1, usize::MAX)?.first().and_then(LogEntry::stamp) {
+            if let Some(stamp) = self.entry(at)?.and_then(|entry| entry.stamp()) {
                 stamp_ms = stamp.cluster_time_ms;
                 break;
             }
