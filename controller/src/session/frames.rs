@@ -12,7 +12,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 18] = [
+const KINDS: [&str; 19] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -30,6 +30,7 @@ const KINDS: [&str; 18] = [
     "AlarmQuery",
     "ExecReply",
     "Reach",
+    "TestPort",
     "CodeJobDone",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
@@ -177,6 +178,7 @@ mod tests {
             "5",
             "{}",
             r#"{"Heartbeat":{}}"#,
+            r#"{"TestPort":{}}"#,
             r#"{"Heartbeat":{"local_time":"x"}}"#,
             r#"{"Heartbeat":{"local_time":1},"RenewKey":{}}"#,
             r#"{"RenewKey":{"backend":"","local_time":1}}"#,
