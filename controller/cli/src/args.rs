@@ -256,8 +256,8 @@ pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
     )
 }
 
-/// Returns true for commands that ignore the machine's settings file, so that an error in it cannot block
-/// them. This matters most for certificate renewal.
+/// Returns true for the commands that set up or maintain this machine. They ignore its settings file, so that
+/// an error in that file cannot block them, least of all the renewal of certificates.
 fn manages_this_machine(args: &[OsString]) -> bool {
     let word = |at: usize| args.get(at).and_then(|arg| arg.to_str()).unwrap_or_default();
     matches!(

@@ -100,7 +100,7 @@ pub(crate) fn with_tips(mut error: Error, program: &Command, words: &[&str]) -> 
         typed.extend(rest.next());
         let mut lines = meant(program, &typed, depth);
         if lines.is_empty() {
-            // The unknown word is a key's name, as in `etcdctl lock KEY`, or a typo for which clap has a tip.
+            // Suggest by the known words alone. The unknown one is a key (`etcdctl lock KEY`) or a typo.
             lines = from_table(&typed[..depth]);
         } else {
             error.remove(ContextKind::SuggestedSubcommand);

@@ -61,7 +61,7 @@ impl HelpLayout for Command {
                 inner.help_template(template)
             })
         });
-        // clap calls a deferred function after it has copied the global options into the subcommand.
+        // Use `defer`, so that the options are shortened after clap has copied them into each subcommand.
         program.help_template(template).mut_subcommands(|inner| inner.defer(shorten_global_options))
     }
 }

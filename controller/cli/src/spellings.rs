@@ -11,7 +11,7 @@ use holdfast_settings::duration_ms;
 /// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // If the environment supplies the key, a mistyped `--wait` value must not be taken for the key to lock.
+    // Note a key set by the environment: a mistyped `--wait` value must then not be taken for the key.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };

@@ -45,7 +45,7 @@ pub(crate) struct LostArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Allow Plane drones to use the name again
+    /// Let a drone of Plane, rather than of Holdfast, register under the lost drone's name again
     #[arg(long, conflicts_with = "yes")]
     pub(crate) undo: bool,
 }
@@ -129,7 +129,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     out.result(&result, &format!("{name} {text}"))
 }
 
-/// Notes that the drone's always-running (kept) keys will move. Ignores errors, since it is only a note.
+/// Prints how many of the drone's keys the cluster will restart elsewhere. Prints nothing on an error.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, None).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);

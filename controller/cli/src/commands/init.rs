@@ -290,14 +290,14 @@ async fn set_up(
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
         if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
-            // A backup needs a store that the cluster owns, and there may never be a drone that claims it.
-            // The store is new, so there is nothing to lose.
+            // Claim the built-in store: backups need an owned store, and without a drone nothing else claims
+            // it. Accepting a loss is safe, because the store is new.
             let accept_loss = true;
             retry_until_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }
         let acme = match acme {
             Some(acme) => admin.enable_acme(acme).await?,
-            // An interrupted run may have enabled ACME.
+            // Read the ACME settings even without `--acme`, since an interrupted run may have enabled it.
             None => admin.acme().await.unwrap_or_default(),
         };
         install::first_backup(layout, out).await;

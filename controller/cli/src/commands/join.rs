@@ -118,7 +118,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // Another machine used up the token first, or the token has just expired.
+        // Undo the first write if the token is refused: it has just expired, or was just used up.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -148,8 +148,8 @@ fn is_remote(store: &str) -> bool {
     !is_cluster_store(store) && !store.starts_with("file:")
 }
 
-/// Tests this machine's own access to the store, and returns the settings with it. This cannot be an early
-/// check, because a machine gets the credentials only when it is admitted.
+/// Tests that this machine can use the files store, and returns `shared` with this machine's way to reach it.
+/// This runs after the other checks, because a machine gets the credentials only when it is admitted.
 async fn with_own_store(
     shared: &SharedSettings,
     machine: &Machine,
@@ -318,7 +318,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only warn: this check needs admission first, and failing now would strand a new controller.
+    // Only warn of an unusable backup store: after admission, a failure would strand a new controller.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {

@@ -82,8 +82,8 @@ pub(crate) async fn run(client: &Client, command: JoinTokensCommand, out: &Out) 
     }
 }
 
-/// Returns the drone role, since a controller would be an administrator. If controllers are wanted, or the
-/// cluster is only a key store, returns the roles of the existing controllers' machines.
+/// Returns a join token's default roles: only drone, since a controller would be an administrator. With
+/// `wants_controllers`, or in a plain key store, returns the roles of the existing controllers' machines.
 async fn default_roles(client: &Client, wants_controllers: bool) -> Result<BTreeSet<MachineRole>, CliError> {
     if !wants_controllers && !client.get_cluster().await?.key_store_only {
         return Ok([MachineRole::Drone].into());

@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 const POLL: Duration = Duration::from_secs(1);
 /// Time allowed after the drain deadline for backends to stop and save their files.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Time allowed for machines to report to a new controller. In the largest clusters they fetch the member
-/// list once a minute, and report just as rarely.
+/// How long `leave` waits until all machines report to a controller other than this one. In the largest
+/// clusters, a machine fetches the member list and reports only once a minute.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(150);
 const LISTING_MS_MAX: u64 = 5_000;
 
@@ -142,7 +142,7 @@ async fn leave_cluster(
     }
 }
 
-/// Fails unless a majority of the `others` controllers is ready. The cluster checks only after the drain.
+/// Fails unless a majority of `others` is ready. The cluster would refuse the leave only after the drain.
 async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
     let asked = join_all(
         others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
@@ -177,7 +177,7 @@ async fn wait_until_known(
     };
     let until = Instant::now() + FOLLOW_TIMEOUT;
     loop {
-        // If the local controller is down, no machine can learn the members from it, so do not wait.
+        // Wait for no machine if the local controller is down, since none can learn the members from it.
         let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
         for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
             dependent.retain(|name| !names.contains(name));

@@ -130,7 +130,7 @@ fn defaults_advice(old_defaults: &BTreeMap<String, Vec<String>>) -> String {
 }
 
 /// Refuses a cluster below [`FORMAT_LEVEL_MIN`], which the installed programs cannot serve. Without a leader,
-/// reads the level from the local controller at `own_url`. `force` only excuses an unreadable level.
+/// asks the local controller at `own_url`. `force` ignores a level that is unreadable, but not a low one.
 async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool) -> Result<(), CliError> {
     let mut options = client.options().clone();
     if force {

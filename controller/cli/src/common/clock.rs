@@ -18,7 +18,7 @@ pub(crate) fn elapsed_ms(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Converts cluster time to wall-clock time. The default has no offsets, and converts nothing.
+/// Converts cluster time to wall-clock time. `Clock::default()` leaves times unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between certificate checks, which send no request unless a renewal is due.
 const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
-/// Minimum interval between fetches of the member list. In a large cluster it follows the report interval.
+/// Minimum interval between fetches of the member list. Large clusters use their longer report interval.
 const MEMBERS_PAUSE: Duration = Duration::from_secs(2);
 /// Report interval while settings are changing, and until a controller has set another interval.
 const REPORT_SOON: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ impl Agent<'_> {
 struct Reporter {
     /// The error from the last attempt to apply newer settings or to reload the drone.
     update_failure: Option<String>,
-    /// Whether the last check found problems. Only two such checks in a row are reported, to ignore restarts.
+    /// Whether the last check found problems. They are reported only if found twice, to ignore restarts.
     had_problems: bool,
     /// The applied settings version, and the time since which all files have matched it.
     complete_since: Option<(SettingsVersion, Instant)>,

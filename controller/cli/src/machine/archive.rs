@@ -117,8 +117,8 @@ pub(crate) async fn unpack_elsewhere(
     Ok(())
 }
 
-/// Unpacks the settings, renaming any files in the way, and enables no unit. Writes the machine's record
-/// last, so that an interrupted run is repeated.
+/// Unpacks the settings, renaming any files in the way, and enables no systemd unit. Writes `machine.json`
+/// last, so that a rerun after an interruption unpacks again.
 pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -> Result<(), CliError> {
     let (root, settings) = paths(layout);
     let record = format!("--exclude={settings}/{RECORD}");

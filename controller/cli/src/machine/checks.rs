@@ -37,7 +37,6 @@ pub(crate) fn failure(problems: &[String]) -> CliError {
     CliError::Failed(format!("nothing was changed, because:{list}"))
 }
 
-/// Like [`failure`], for a single problem.
 pub(crate) fn refused(problem: impl Into<String>) -> CliError {
     failure(&[problem.into()])
 }
@@ -206,7 +205,7 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     bound.iter().filter_map(problem).collect()
 }
 
-/// Warns if other servers hold the ACME challenge ports. This is no error, since they may forward.
+/// Warns if other servers use ports 80 or 53, which ACME needs. They may forward, so it is no error.
 pub(crate) fn warn_of_challenge_ports(args: &MachineArgs, machine: &Machine, out: &Out) {
     if !machine.has(MachineRole::Proxy) {
         return;

@@ -110,7 +110,7 @@ pub(crate) fn unfinished(error: CliError) -> CliError {
     ))
 }
 
-/// Prints the result, then deletes the seed of the machine's tokens. Until then, the command can be rerun.
+/// Prints the result, then deletes the seed of the machine's tokens, without which no rerun can resume.
 pub(crate) fn finish(
     plan: &Plan<'_>,
     join_token: Option<&str>,
@@ -178,7 +178,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // The text says "if", since a joining machine may have no token to look up the cluster's certificates.
+    // Word the advice as a condition: a joining machine may lack a token to check for a public certificate.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,

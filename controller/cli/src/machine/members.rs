@@ -43,8 +43,8 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
             writes.push((name, updated));
         }
     }
-    // Write the `CONTROLLERS` list after the other settings. The machine sends its reports to these URLs, and
-    // `leave` takes a report to a new controller as proof that the other settings are updated too.
+    // Write the `CONTROLLERS` list last. The machine reports to the URLs in it, and `leave` takes a report to
+    // a new controller as proof that all of this machine's settings name that controller.
     let updated = update.apply_to_list(&listed);
     if updated != listed {
         writes.push((CONTROLLERS, lines(&updated)));

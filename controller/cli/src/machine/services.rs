@@ -17,7 +17,7 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 const SYSTEMD_MARK: &str = "/run/systemd/system";
-/// Systemd drop-in that gives the proxy its own user. Manual installations rely on the user in the unit file.
+/// Systemd drop-in that gives the proxy its own user. The unit file keeps the user of manual installations.
 const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
 /// Drop-in that lets the hourly backup write to a `file://` store.
 const BACKUP_DROP_IN: &str = "/etc/systemd/system/holdfast-backup.service.d/holdfast-machine.conf";
@@ -178,7 +178,7 @@ pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
         let started = output("systemctl", &["start", unit]).await;
         return started.map(drop).map_err(|_| format!("`journalctl -u {unit}` shows why"));
     }
-    // No drone has run yet, so the cluster has no store to back up.
+    // Back up only the controllers' state: no drone has run yet, so the cluster has no files store.
     let backs_up_files = false;
     let command = Service::Backups.command(layout, backs_up_files).map_err(|error| error.to_string())?;
     let path = format!("PATH={}", std::env::var("PATH").unwrap_or_default());

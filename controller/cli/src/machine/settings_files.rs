@@ -79,7 +79,7 @@ impl Plan<'_> {
         self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
     }
 
-    /// Generates `cli.toml` with the machine's most powerful token. Any token can read the status.
+    /// Generates `cli.toml` with the machine's most powerful token. Even the weakest can read the status.
     fn cli(&self) -> String {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
@@ -171,7 +171,7 @@ impl Plan<'_> {
                 ("LISTEN", self.args.proxy_listen.to_string()),
                 ("TLS_CERT", certificate.clone()),
                 ("TLS_KEY", certificate),
-                // Hold requests until a dead machine's default lease expires and the key restarts.
+                // Hold requests long enough for a key of the default ttl to restart after its machine dies.
                 ("HOLD_TIMEOUT", "90s".to_owned()),
                 ("METRICS_LISTEN", self.machine.at(PROXY_METRICS_PORT).to_string()),
             ])
@@ -210,13 +210,11 @@ pub(crate) fn with_variables(text: &str, new: &BTreeMap<String, String>) -> Stri
     without_variables(text, |name| new.contains_key(name)) + &variable_lines(new)
 }
 
-/// Returns `text` without the lines that assign a variable whose name `is_removed`.
 pub(super) fn without_variables(text: &str, is_removed: impl Fn(&str) -> bool) -> String {
     let kept = text.lines().filter(|line| assignment(line).is_none_or(|(name, _)| !is_removed(name)));
     kept.flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Returns a drone's settings `text` with its isolation variables replaced by `isolation`.
 pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
     let mut new = BTreeMap::from([(ISOLATE_VARIABLE.to_owned(), isolation.is_on.to_string())]);
     // Allow the inbound addresses even if isolation is off, since older backends are still isolated.

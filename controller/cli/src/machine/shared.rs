@@ -18,9 +18,9 @@ use std::os::unix::fs::MetadataExt;
 /// The file in the drone's data directory that the drone rewrites at each start.
 const DRONE_START_NOTE: &str = "settings";
 
-/// Content of the marker file [`STALE_DRONE`] that keeps the drone marked as stale until [`reload_drone`]
-/// replaces it. A drone's start does not clear the mark. During a boot, for example, a drone may read its
-/// settings before a change and record its start after it.
+/// Content of [`STALE_DRONE`] meaning that the drone's settings count as outdated until [`reload_drone`]
+/// runs, even if the drone starts again. A start proves nothing: during a boot, a drone may read its settings
+/// before they change and record its start afterwards.
 const EVERY_START: &str = "every start\n";
 
 const STORE_VARIABLE: &str = "HOLDFAST_FILES_STORE";
@@ -81,7 +81,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // The same version is fetched again after an upgrade. The older program applied all but `isolation`.
+    // Stop if an upgrade only refetched this version: the older program applied all but `isolation`.
     if is_same_version {
         return Applied::write(layout, &settings);
     }
@@ -102,8 +102,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
     if let Some(text) = with_moved_store(layout, &settings)? {
         write_drone_settings(layout, &text)?;
     }
-    // Credentials that were replaced in the version already applied here count as new too, because two
-    // concurrent changes can have the same version number.
+    // Treat credentials as new if they were rotated in or after the applied version. That version itself
+    // counts, because two concurrent changes can have the same version number.
     let is_new = |rotated_in: u32| rotated_in >= before.number.max(1);
     let store_ca = (STORE_CA, settings.store_ca.as_deref());
     if is_new(settings.store_rotated_in)
@@ -122,7 +122,7 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
 }
 
 fn write_drone_settings(layout: &Layout, text: &str) -> Result<(), CliError> {
-    // Mark the drone stale first. If its settings came first, a rerun after a crash would see no change.
+    // Mark the drone stale before writing its settings, or a rerun after a crash would see nothing to reload.
     if let Some(start) = drone_start(layout) {
         layout.write(STALE_DRONE, if has_systemd(layout) { EVERY_START } else { &start })?;
     }

@@ -18,7 +18,7 @@ pub(crate) struct Rollout {
     pub(crate) restarted: u64,
     /// A message for each key that does not run.
     pub(crate) failing: Vec<String>,
-    /// How many `failing` keys count against the new version: those still starting, with no earlier failure.
+    /// How many `failing` keys count against the new version: they were starting, and had not failed before.
     pub(crate) blamed: usize,
     /// The keys that failed with the new version, and were pinned to their previous one.
     pub(crate) pinned: Vec<PinnedKey>,

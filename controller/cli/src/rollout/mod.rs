@@ -25,12 +25,12 @@ use tokio::time::{sleep, timeout};
 pub(crate) const POLL: Duration = Duration::from_millis(100);
 /// Pause before a key that is not running is started again.
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
-/// A key has failed after this many failed starts. The drone may be at fault, so the retry uses another.
+/// Failed starts after which a key counts as failed. The retry uses another drone, in case one is faulty.
 pub(crate) const STARTS_MAX: usize = 2;
 /// Limit on failed starts with a new version before a key with files returns to its previous version. Two
 /// normally suffice, but a failure counts half on a drone that is suspected of being faulty.
 const FIRST_STARTS_MAX: usize = 4;
-/// How long a restart waits for the old backend's final save, so that the key can leave a crowded drone.
+/// How long a restart waits for the old backend's final save, after which the key can use a less busy drone.
 const RESTART_WAIT_MS: u64 = 5_000;
 /// How long the cluster lets a start wait for the old backend's final save.
 const SAVE_WAIT: Duration = Duration::from_secs(60);
@@ -93,7 +93,7 @@ impl<'a> Restarter<'a> {
         newest_backends(&self.client, query).await
     }
 
-    /// Lists the template's keys. Failed starts with the `suspect` or an unreleased version do not count.
+    /// Lists the template's keys. Their health ignores failures of version `suspect` or an unreleased one.
     pub(crate) async fn keys(
         &self,
         history: &TemplateHistory,
@@ -114,8 +114,8 @@ impl<'a> Restarter<'a> {
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // Find the keys to exclude: suspended ones, and those kept running with another template. Filtering
-        // the list by template would hide both kinds.
+        // List the kept and suspended keys of all templates, to exclude those that are suspended or kept
+        // running with another template. A list filtered by this template would omit them.
         let ruled = match self.client.list_kept_keys(None, None).try_collect::<Vec<_>>().await {
             // A tenant's token may restart its keys but may not list kept keys.
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
@@ -226,7 +226,7 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // A start that awaits the key's final save is also refused as lacking a drone.
+                    // Do not count the wait for the key's final save, which is also refused as "no drone".
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();

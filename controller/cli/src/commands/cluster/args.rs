@@ -8,7 +8,7 @@ use holdfast_settings::{checked, duration_ms};
 pub(crate) enum ClusterCommand {
     /// Show whether the cluster is healthy, and what to do if it is not; exits with 1 unless it is healthy
     Status {
-        /// Has no effect; scripts for 0.7 pass it
+        /// Has no effect; accepted so that scripts written for version 0.7 keep working
         #[arg(long, hide = true)]
         check: bool,
         /// Refresh every two seconds until Ctrl-C
@@ -37,12 +37,12 @@ Example:
             value_parser = checked("members", check_host_port)
         )]
         members: Vec<String>,
-        /// Lease durations of keys without a --ttl; the defaults are shown. If the flag is given without
-        /// renew, renew is 30s
+        /// Lease durations of keys without a --ttl; the defaults are shown. A value that omits renew= gets
+        /// renew=30s instead of the default shown
         #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
         lease: Option<LeaseConfig>,
-        /// Longest --ttl of a key; by default the lease's expiry. A restored cluster acquires no key for this
-        /// long
+        /// Longest --ttl that a key may have; by default the expiry in --lease. After a restore, the cluster
+        /// grants no key for this long
         #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
         max_ttl_ms: Option<u64>,
     },
@@ -105,7 +105,7 @@ started on the cluster's data directories.")]
     FormatLevel {
         /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
-        /// Raise the level even though its rules may stop the applications that the refusal listed
+        /// Raise the level even if its access rules may break applications; a refusal names them
         #[arg(long, requires = "level")]
         force: bool,
     },
@@ -140,7 +140,7 @@ pub(crate) struct DrillArgs {
     #[arg(long = "watch", value_name = "DURATION", value_parser = duration_ms("watch", 1_000..=86_400_000))]
     pub(super) watch_ms: Option<u64>,
     /// Fail if writes pause for longer than this; by default the longest pause that keys without a --ttl
-    /// survive. Keys whose ttl the drill cannot read are assumed to survive it
+    /// survive. If given, keys whose ttl the drill cannot read are assumed to survive such a pause
     #[arg(long = "max-pause", value_name = "DURATION", value_parser = duration_ms("max-pause", 1..=u64::MAX))]
     pub(super) max_pause_ms: Option<u64>,
 }

@@ -119,7 +119,7 @@ async fn init(
                 let members = formed.members.iter().map(|it| format!("{} at {}", it.id, it.peer_addr));
                 let members = Vec::from_iter(members).join(", ");
                 let id = &formed.cluster_id;
-                // Wait for the first leader. Until then, only this controller has the member list.
+                // Wait for the first election: until then, only the controller at `url` has the members.
                 if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -178,7 +178,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
-        // A dev cluster may have fewer controllers than there are URLs. Ask its socket, which is open by now.
+        // Stop after a `holdfast dev` cluster's last controller: it may have fewer than `urls` lists.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -231,7 +231,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // The member can lead before its promotion completes, so repeat the request to learn its role.
+            // A leader may not be a full voter yet, so repeat `set_member`, which returns its role.
             Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };

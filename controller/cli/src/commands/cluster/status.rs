@@ -147,8 +147,8 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     })
 }
 
-/// Returns true if `findings` explain why the leader's view could not be read. A restored controller at a
-/// member's URL can refuse that request although this cluster has a leader.
+/// Returns true if `findings` explain why asking the leader for the cluster's state failed: there is no
+/// leader, or a controller of another cluster, such as a restored one, has refused the request.
 fn explains_failed_read(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }
@@ -190,8 +190,8 @@ fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
     reached.filter(|id| !views.contains_key(id)).collect()
 }
 
-/// Returns a problem of `member` that `findings` lacks: one that the member reports itself, or its being
-/// unreachable from here. Members in `hidden` are not reported as unreachable.
+/// Returns a problem of `member` that is not yet in `findings`: either the member reports one itself, or this
+/// program cannot reach it. Members in `hidden` are never reported as unreachable.
 fn unreported_problem(
     member: &MemberInfo,
     findings: &[Finding],
@@ -242,7 +242,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
     Err(error.into())
 }
 
-/// Queries each member to fill in its progress and URL in `view`, and takes the leader's round-trip times.
+/// Asks each member for its own state, and completes `view` with their progress, URLs and round-trip times.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
@@ -288,8 +288,8 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
     Responses { views, answering, is_indirect }
 }
 
-/// Returns false only if both ids are known and differ. A replica lacks the cluster id just after joining, or
-/// if it was killed just after the init.
+/// Returns false only if both views have a cluster id and the ids differ. A controller lacks the id just
+/// after joining, or if it was killed just after `cluster init`.
 fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
     one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
 }

@@ -48,17 +48,17 @@ struct How {
     /// A .env file for the backend's environment; $NAME in it is not expanded. May be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Give the backend a directory that outlives it: the key's own, or PATH below the drone's --mount-base. Any value is a
-    /// PATH, even "true", and keys with the same PATH share it
+    /// Give the backend a directory that outlives it: one for its key, or with =PATH that path below the
+    /// drone's --mount-base, shared by all keys that name it. Even "true" is taken as a path
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     mount: Option<String>,
     /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones.
     /// It is also a command's HOME, unless --env sets that
     #[arg(long, conflicts_with = "mount")]
     files: bool,
-    /// Which output is held back until --files are saved: every byte for a client, including reads, streams
-    /// and WebSockets (always, the default), responses to methods other than GET, HEAD and OPTIONS
-    /// (response), or nothing (interval)
+    /// Which output waits until --files are saved. always (the default): every byte sent to a client,
+    /// including reads, streams and WebSockets. response: responses to methods other than GET, HEAD and
+    /// OPTIONS. interval: none
     #[arg(long, value_name = "response|interval|always", value_parser = save_mode, requires = "files")]
     save: Option<SaveMode>,
     /// Save changes to --files every this many seconds, with any --save; by default 10
@@ -89,11 +89,12 @@ struct How {
     /// Time between SIGTERM and SIGKILL when the backend is terminated; by default 30s
     #[arg(long = "grace", value_name = "DURATION", value_parser = seconds("grace"))]
     grace_seconds: Option<i32>,
-    /// How long a dead machine blocks the key: at least 6s; by default the cluster's expiry. The backend survives an outage
-    /// of half as long
+    /// How long the key stays held if its machine dies: at least 6s, by default the cluster's lease expiry.
+    /// The backend survives a cluster outage of half as long
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", BACKEND_TTL_MS_MIN..=u64::MAX))]
     ttl_ms: Option<u64>,
-    /// When the backend is ready: GET of /PATH succeeds, it accepts connections, or at once; by default on any HTTP response
+    /// When the backend counts as ready: once GET of /PATH succeeds, once it accepts connections (tcp), or at
+    /// once (none); by default on any HTTP response
     #[arg(long, value_name = "/PATH|tcp|none", value_parser = ready_check)]
     ready: Option<ReadyCheck>,
     /// Terminate the backend if it is not ready after this long; by default 5m

@@ -50,7 +50,7 @@ pub(super) async fn run(
         ))
     })?;
     let welcome: Welcome = dev.reply(limit).await?;
-    // Retry failed connections for the whole timeout, since the victim may be the only controller.
+    // Retry failed connections for the whole timeout, since the only controller may be the one killed.
     let options = RequestOptions { all_unreachable_ms: options.deadline_ms, ..options };
     let client = Client::new(welcome.controller_urls.clone())?.with_options(options);
     let mut failover = Failover { dev, welcome, client, limit, is_restarted: false, out };

@@ -85,7 +85,7 @@ pub(crate) struct DevArgs {
     /// Directory for data and logs; by default they are removed on exit
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
+    /// Lease durations of a new cluster; the defaults are shown, but a value without renew= gets renew=30s
     #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_settings::lease)]
     pub(crate) lease: Option<LeaseConfig>,
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry

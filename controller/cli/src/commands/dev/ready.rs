@@ -16,8 +16,8 @@ pub(super) const READY_POLL: Duration = Duration::from_millis(50);
 const WELCOME_WAIT_MIN: Duration = Duration::from_secs(1);
 const COPIES_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too. Returns how
-/// many of the URLs to expect, since a dev cluster may have fewer controllers than the default list.
+/// If these controllers belong to a `holdfast dev`, waits until its drones, proxy and store are ready too.
+/// Returns how many of `controller_urls` are in use: a dev cluster may use only some of the default URLs.
 pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant) -> Result<usize, CliError> {
     // Ignore an untrusted peer: another user could bind the socket's name to make a health check fail.
     let dev = ControlConnection::find(controller_urls).await.filter(ControlConnection::is_trusted);

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 const ANSWER_MS_MAX: u64 = 2_000;
-/// How long clock rates are measured. A 10 ms difference in response times gives an error of 0.3 %.
+/// How long clock rates are compared. Over this time, 10 ms of network jitter causes an error of 0.3 %.
 const CLOCK_WINDOW: Duration = Duration::from_secs(3);
 const SYNCS: usize = 50;
 /// Warning threshold for the median sync time. Every acquisition waits for a sync.

@@ -107,7 +107,7 @@ async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Dia
     machines.retain(|machine| machine.roles.contains(&MachineRole::Proxy));
     let mut proxies: Vec<_> =
         machines.into_iter().filter_map(|machine| machine.report?.proxy_address).collect();
-    // Only warn if no proxy is on record: a cluster set up by hand may have none that this machine reaches.
+    // An unreachable proxy is only a warning if the cluster lists none, as after a setup by hand.
     let if_unreachable = if proxies.is_empty() { Grade::Warn } else { Grade::Fail };
     if proxies.is_empty() {
         proxies.push(if host_name(host) == host { format!("{host}:443") } else { host.to_owned() });

@@ -33,8 +33,8 @@ pub(crate) enum FilesCommand {
     Show(KeyArgs),
     /// Show the controllers' copies of the files, and the age and result of backups
     Status {
-        /// Stop reporting on the backups to this URL until the next one runs, which may then start from an
-        /// empty target
+        /// Forget the backups to this URL: the status omits them until another one runs, and that run accepts
+        /// an empty target
         #[arg(long, value_name = "URL")]
         forget_backup: Option<String>,
     },
@@ -51,8 +51,8 @@ Example:
         /// Keep the save under this name until `holdfast files forget`
         #[arg(long = "name", value_name = "SAVE", value_parser = save_name)]
         checkpoint: Option<String>,
-        /// After saving, transfer the files from the template that last had them to this one; '' leaves them
-        /// to whatever starts the key next
+        /// After saving, make this template the owner of the files; with '' they have no owner, and go to
+        /// whatever starts the key next
         #[arg(long, value_name = "TEMPLATE", conflicts_with = "checkpoint")]
         give_to: Option<String>,
     },
@@ -70,8 +70,8 @@ Example:
     History {
         #[command(flatten)]
         key: KeyArgs,
-        /// Read this store directly, which needs no drone, and a cluster only for cluster://; by default
-        /// $HOLDFAST_FILES_STORE
+        /// Read the history from this store instead of through a drone; only cluster:// needs a running
+        /// cluster. By default $HOLDFAST_FILES_STORE
         #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
         files_store: Option<String>,
     },
@@ -91,7 +91,7 @@ Examples:
         #[arg(long)]
         yes: bool,
     },
-    /// Write a save as a tar archive; this needs the store, and a cluster only for cluster://
+    /// Write a save as a tar archive, read directly from the store; only cluster:// needs a running cluster
     Export(ExportArgs),
     /// Replace the files of a free key with the content of a tar archive
     Import(ImportArgs),
@@ -125,7 +125,7 @@ pub(crate) struct TakeOverArgs {
     /// The store, if the cluster has several; by default $HOLDFAST_FILES_STORE
     #[arg(long, value_name = "URL", env = STORE_VARIABLE, hide_env = true)]
     pub(super) files_store: Option<String>,
-    /// Take the built-in store over although too few of the controllers' directories are left; keys may go
+    /// Take over the built-in store even if too few of the controllers' copies of it are left; keys may go
     /// back to earlier saves
     #[arg(long)]
     pub(super) accept_loss: bool,
@@ -155,11 +155,12 @@ pub(crate) struct BackupArgs {
     /// kept, as are those that belong to a generation
     #[arg(long)]
     pub(super) with_controllers: bool,
-    /// Keep hourly generations for a day, and daily ones for this long; 0 keeps only the last. The target
-    /// records it for later runs. A target without a record keeps 7d
+    /// How long to keep one backup generation per day, besides the hourly ones of the last day; 0 keeps only
+    /// the newest. By default the value last given for this target, or else 7d
     #[arg(long = "keep", value_name = "DURATION", value_parser = duration_ms("keep", ANY_MS))]
     pub(super) keep_ms: Option<u64>,
-    /// Read and repair everything in the target, and not only this run's share
+    /// Read back, verify and repair the whole backup now; by default each run reads only a part of it, so
+    /// that everything is read within a week
     #[arg(long)]
     pub(super) read_all: bool,
 }
@@ -222,8 +223,8 @@ pub(crate) struct RestoreArgs {
     /// 2027-01-31T12:00:00Z
     #[arg(long, value_name = "TIME", conflicts_with = "save", value_parser = |at: &str| AlarmTime::at(at).resolve(0).map(|_| at.to_owned()))]
     pub(super) at: Option<String>,
-    /// First terminate the key's backend and wait for its final save; starts wait until the restore is done,
-    /// or with --from are refused during the upload
+    /// First terminate the key's backend and wait for its final save. Requests to start the key wait until
+    /// the restore is done; with --from, they are refused during the upload
     #[arg(long)]
     pub(super) restart: bool,
     /// Take the save from this backup, even if the key was deleted; `holdfast files generations` lists the
@@ -250,7 +251,7 @@ pub(crate) struct ForkArgs {
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     pub(super) key: KeyArgs,
-    /// The store, if the cluster has several and no record of the key's files
+    /// The store with the key's files; needed if the cluster has several and no record of those files
     #[arg(long, value_name = "URL")]
     pub(super) files_store: Option<String>,
 }

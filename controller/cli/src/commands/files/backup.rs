@@ -1,7 +1,7 @@
 //! `holdfast files backup`: copies each key's last save and its checkpoints to another store.
 //!
-//! The target is a valid store, so `files export` can read it. It gets the source's ownership claims, so that
-//! a cluster that takes it over chooses a later epoch than that of any save in it.
+//! The target is a valid store, so `files export` can read it. The source's records of its owners (claims)
+//! are copied too, so that a cluster that takes over the target picks an epoch above that of all its saves.
 
 use super::args::BackupArgs;
 use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
@@ -22,7 +22,7 @@ use indicatif::HumanBytes;
 use serde_json::json;
 use std::collections::{BTreeMap, HashMap};
 
-/// If the local clock is further than this from the leader's, the generation gets the leader's time.
+/// A backup is dated by the leader's clock if the local clock differs from it by more than this.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 struct BackupSummary {

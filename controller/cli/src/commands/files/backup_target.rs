@@ -47,8 +47,8 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     )))
 }
 
-/// Refuses a target that another cluster owns. `claims` are the source store's ownership claims, which may
-/// lack earlier ones after `holdfast files move`.
+/// Refuses a backup `target` that another cluster owns. `claims` lists the source store's owners as (cluster
+/// id, epoch). After `holdfast files move`, it may lack earlier owners that `target` still records.
 pub(super) async fn check_claims(
     target: &Store,
     source: &SourceStore<'_>,

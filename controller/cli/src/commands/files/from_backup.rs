@@ -44,7 +44,7 @@ impl BackupRestore {
         })?;
         let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
-        // A deleted key may restart in another store, so ignore its recorded store if no drone uses that one.
+        // Ignore a deleted key's recorded store if no drone uses it, since the key can start in another.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {
@@ -72,7 +72,7 @@ impl BackupRestore {
             import::replace_files(client, &self.to, &request, archive, Some(origin), out)
         );
         match exported {
-            // A disk error here is the broken pipe of a failed import, so report the import's error.
+            // Report the import's result: `Disk` only means that a failed import has closed the pipe.
             Ok(()) | Err(FilesError::Disk(_)) => Ok(imported?.0),
             Err(error) => Err(CliError::Failed(format!(
                 "nothing was restored, because the save {} cannot be read from the backup: {}",

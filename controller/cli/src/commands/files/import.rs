@@ -26,7 +26,7 @@ const LOCK_HOLDER: &str = "holdfast files";
 const INTERRUPTED: &str = "\
 interrupted; running the same command again completes it. `holdfast files show` shows the key's last save";
 
-/// The kind and time to record in a new save whose archive was exported from an earlier save.
+/// The kind and time to record in an imported save; a restore passes the time of the original save.
 #[derive(Clone, Copy)]
 pub(super) struct SaveOrigin {
     pub(super) kind: SaveKind,

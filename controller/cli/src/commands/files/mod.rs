@@ -114,8 +114,8 @@ async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<Fil
     Ok((saves, if_found(client.files(&of.name, &of.namespace).await)?))
 }
 
-/// Reduces a `NoDroneAvailable` error to its message. The client also reports `FilesUnavailable` as that
-/// kind, but the kind's name and advice make sense only for `holdfast connect`.
+/// Reduces a `NoDroneAvailable` error to its message, since its usual advice suits only `holdfast connect`.
+/// The client also maps the API's `FilesUnavailable` to that error kind.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal, _))
@@ -170,7 +170,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A new backend cancelled the save. Request another, as polling cannot show when it has saved.
+            // A new backend cancelled the save. Ask again: polling does not show when a running key is saved.
             info = ask().await?;
         }
     }
@@ -267,7 +267,7 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
-    // A token that is restricted to templates may restore, although it may not read the state.
+    // Tolerate `Forbidden`: a token limited to templates may restore files, but not read their state.
     Ok(if_readable(info)?.and_then(|info| text::unsaved_changes(&info)))
 }
 

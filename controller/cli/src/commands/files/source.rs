@@ -61,7 +61,7 @@ pub(super) struct SourceStore<'a> {
 }
 
 impl<'a> SourceStore<'a> {
-    /// Opens the store, and takes its owner from the cluster's record without checking the store's claims.
+    /// Opens the store `info`. Trusts the cluster's record that it owns the store, without asking the store.
     pub(super) async fn on_record(
         client: &'a Client,
         access: Access<'_>,
@@ -101,8 +101,8 @@ impl<'a> SourceStore<'a> {
         if !key.has_record {
             return Ok(files.largest().await?);
         }
-        // Look only at saves from before this cluster's epoch. A later one that the cluster's record lacks
-        // was never committed.
+        // Consider only saves from before this cluster owned the store. A save of this cluster's own epoch
+        // that its record of the key lacks was never committed.
         let inherited = files.save_ids().await?.into_iter().find(|id| id.generation.epoch < self.epoch);
         match inherited.filter(|id| Some(*id) > known) {
             Some(id) => Ok(Some(files.read_save(id).await?)),

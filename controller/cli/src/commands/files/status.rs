@@ -100,8 +100,8 @@ pub(super) fn shown(status: &FilesStatus, stores: &[FilesStoreInfo]) -> String {
     format!("{}{lost}\n\n{}", summary(status), table(status.controllers.iter().map(row)))
 }
 
-/// Returns the most recently claimed store if all keys have left the built-in store, and no drone is waiting
-/// for the built-in store after a restore.
+/// Returns the URL of the store to which all keys have moved from the built-in store, if they have. Returns
+/// `None` while a drone still waits for the built-in store to be taken over after a restore.
 fn moved_to(stores: &[FilesStoreInfo]) -> Option<&str> {
     let left = stores
         .iter()

@@ -73,8 +73,8 @@ pub(crate) fn state_fields(
     ]
 }
 
-/// Formats a record of possibly lost changes. Every failover leaves one, since the lost drone cannot be
-/// asked. Only a record from a store take-over suggests missing saves, so only that is shown as a loss.
+/// Formats the record that a key resumed without its drone's working copy. Every failover writes one, even if
+/// nothing was lost, so it is labelled a loss only if a store take-over wrote it.
 fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
     let at = clock.time(loss.at_ms);
     let drone = &loss.drone;
@@ -100,7 +100,7 @@ pub(super) fn shown(info: &FilesInfo, clock: &Clock) -> String {
     fields(&lines)
 }
 
-/// Describes the unsaved changes that a restore or import discards. Neither runs beside a live backend.
+/// Describes the unsaved changes that a restore or import would set aside, for a key that is not running.
 pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     let key = key(&info.namespace, &info.name);
     let drone = clean(info.drone.as_deref().unwrap_or("its drone"));

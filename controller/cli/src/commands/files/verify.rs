@@ -63,7 +63,7 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     let mut status = client.verify_files().await?;
     let spinner = progress::spinner("the controllers are reading their copies");
     let mut faulty_polls = 0;
-    // Remember each replica that is seen complete: under steady writes, all may never be complete at once.
+    // Collect the replicas seen complete in any poll: under steady writes, no single poll may show them all.
     let mut whole = BTreeSet::new();
     loop {
         let done = status.controllers.iter().filter(|copy| !copy.verifying && fault(copy).is_none());

@@ -105,8 +105,8 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
 fn next_order(certificate: &CertificateInfo) -> String {
     let Some(at_ms) = certificate.next_attempt_at else { return String::new() };
     let is_after_expiry = certificate.expires_at.is_some_and(|expiry_ms| expiry_ms < at_ms);
-    // Hide a renewal date that lies after the operator's certificate expires. That date belongs to the ACME
-    // certificate that will replace it.
+    // Show no date if the next ACME order is due after the operator's own certificate expires: that order
+    // renews the ACME certificate that takes over, not this certificate.
     if is_after_expiry && certificate.source == CertificateSource::Own && certificate.reason.is_none() {
         return "an ordered one takes over".to_owned();
     }

@@ -32,7 +32,7 @@ async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, C
     Ok(first.filter(|it| it.host == host && it.name == wanted.name))
 }
 
-/// Compares `wanted` with the `present` entry. `template` is the template of the key's running backend.
+/// Returns warnings about replacing host entry `present` by `wanted`. The key's backend runs `template`.
 fn judge(wanted: &KeyHost, present: Option<&KeyHost>, template: Option<&str>) -> Vec<String> {
     let host = clean(&wanted.host);
     let named = key(&wanted.namespace, &wanted.name);

@@ -103,11 +103,11 @@ Ctrl-C ends the wait, but not the stop.
 Example:
   holdfast keys stop nightly")]
     Stop(KeyArgs),
-    /// Let the lease of a key's holder run out. Until allow-renewal, the key is not started by keep or by a
-    /// key URL, but a connect or a program that waits for the lock can take it
+    /// Let the lease of a key's holder run out. Until `keys allow-renewal`, neither `keys keep` nor a key URL
+    /// starts the key, but a connect or a program that waits for the lock can take it
     PreventRenewal(KeyArgs),
-    /// Undo prevent-renewal, so that keep and key URLs start the key and its lease is renewed; a holder whose
-    /// renewal was already refused still ends
+    /// Undo prevent-renewal: the key's lease is renewed, and `keys keep` and key URLs start the key again; a
+    /// holder whose renewal was already refused still ends
     AllowRenewal(KeyArgs),
     /// Terminate the backend of a template's key, start the next one, and wait until that is ready
     #[command(after_help = "\
@@ -118,8 +118,8 @@ Example:
     Revoke(KeyArgs),
     /// Print a key URL without starting the key; the first request to it does that
     Url(UrlArgs),
-    /// Revoke the key URLs and connection tokens that were issued for a key, and close their connections; a
-    /// connect token revokes only the ones it issued
+    /// Revoke the key URLs and connection tokens that were issued for a key, and close their connections; an
+    /// access token with the role connect revokes only those that it issued
     RevokeTokens {
         #[command(flatten)]
         key: KeyArgs,

@@ -27,7 +27,7 @@ pub(crate) fn state(kept: &KeptKeyInfo) -> String {
     match (&kept.reason, &kept.backend) {
         _ if kept.suspended => "suspended".to_owned(),
         (Some(reason), _) => clean(reason),
-        // The controller gives a reason unless a ready backend or a program holds the key.
+        // Without a `reason`, the key is held: either by a ready backend or by a program.
         (None, Some(backend)) if backend.from.template != kept.template => {
             "held by another backend".to_owned()
         }

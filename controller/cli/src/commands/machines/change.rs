@@ -193,7 +193,7 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Revoke all join tokens: a stolen one that names the old CA still works with a modified client.
+            // Revoke all join tokens: a modified client could still use a stolen one from the old CA.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=
@@ -261,7 +261,7 @@ impl<'a> Change<'a> {
         ))
     }
 
-    /// Tells the operator to reload the drones, unless systemd lets the machines do that themselves.
+    /// Tells the operator to reload the drones by hand, unless systemd is there to reload them.
     pub(super) fn ask_for_reloads(&self) {
         if !has_systemd(&self.layout) {
             self.out.note(

@@ -62,7 +62,7 @@ pub(crate) struct RemoveArgs {
     /// machine's controller has are lost
     #[arg(long)]
     accept_loss: bool,
-    /// Also revoke the key URLs that were requested with the machine's command line
+    /// Also revoke the key URLs that were requested with the access token of the machine's command line
     #[arg(long)]
     stolen: bool,
     /// Do not ask for confirmation

@@ -42,8 +42,9 @@ pub(crate) struct RestoreArgs {
     /// How long to wait for the other machines
     #[arg(long = "wait-timeout", value_name = "DURATION", default_value = "30m", value_parser = duration_ms("wait-timeout", ANY_MS))]
     pub(super) wait_timeout_ms: u64,
-    /// Longest ttl that the old cluster allowed when it stopped; the new cluster grants no key for this long.
-    /// The command asks for it unless this machine was one of the old controllers
+    /// How long the new cluster grants no key, so that the old cluster's holders end first. Give the old
+    /// cluster's last --max-ttl; by default the value that this machine recorded as one of its controllers,
+    /// or else the command asks
     #[arg(long, value_name = "DURATION")]
     pub(super) quarantine: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one

@@ -1,5 +1,5 @@
-//! Refuses a restore while the disk with this machine's file replica is not mounted. The new controller
-//! cannot check this, because the recorded mount point is set aside with the old controller's data.
+//! Refuses a restore while the disk with this machine's replica of the built-in store is not mounted. The new
+//! controller cannot check this: the mount point is recorded in the old controller's data directory.
 
 use crate::common::CliError;
 use crate::machine::checks::verdict;
@@ -29,7 +29,8 @@ fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
     let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
     let above = device(mount_point.parent()?);
     let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
-    // Compare directory ids, since an older files directory may be hidden under the mount point.
+    // The replica has moved if it is outside the mount point, or is the recorded directory by its id. A
+    // directory's mere presence proves nothing, since the mount may have hidden an older one.
     let has_moved = !files_dir.starts_with(&mount_point) || directory_id(files_dir) == Some(directory);
     let consent = files_dir.join("NEW");
     (!is_mounted && !has_moved && !consent.exists()).then(|| {

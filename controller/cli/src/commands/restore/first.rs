@@ -78,7 +78,7 @@ async fn begin(here: &ThisMachine, backup: Option<&Store>) -> Result<RestoreJour
     let mut controllers = fence::others(known.split_whitespace(), machine.address);
     let mut off = fence::check(&controllers).await?;
     let mut risks = vec!["A restore makes a new cluster: every holder loses its key.".to_owned()];
-    // Warn about backends unless the settings show a plain key store. The backup has not been read yet.
+    // Warn that backends end, unless the settings show a plain key store. The backup is not read until later.
     if machine.roles.len() > 1 || Applied::read(layout)?.is_none_or(|it| it.domains != [PLACEHOLDER_DOMAIN]) {
         risks.push("All backends end, and all key URLs become invalid.".to_owned());
     }

@@ -31,7 +31,7 @@ pub(super) async fn get_consent(here: &ThisMachine, client: &Client) -> Result<(
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // Do not keep the exported state: it has later heartbeats, so the next restore would see it as diverged.
+    // Export only temporarily: a later restore would take the export's newer heartbeats for a divergence.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let warn = |why: String| {
         here.out.note(&format!(

@@ -30,8 +30,8 @@ impl LogEnd {
         (later.map(|other| other.index).fold(self.index, u64::min), self.term)
     }
 
-    /// Returns true if this log may have entries that are missing from a restore made at `fork_index`. The
-    /// term of that restore's last entry is not recorded, but is known to be below `new_clusters_term`.
+    /// Returns true if this log may have entries that the state restored at `fork_index` lacks. The term of
+    /// that state's last entry is not recorded, but is known to be below `new_clusters_term`.
     pub(super) fn may_exceed(&self, fork_index: u64, new_clusters_term: u64) -> bool {
         self.index > fork_index || self.term >= new_clusters_term
     }

@@ -67,7 +67,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     }
     let is_fetched = |file: &Path| fetched.iter().any(|it| it.path() == file);
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
-    // Try files with unreadable headers first, so that a warning is printed: one may have been the newest.
+    // Sort newest first. Put unreadable files before all, so that each is warned of: it may be the newest.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
     let mut states: Vec<ChosenState> = Vec::new();
     for file in files {
@@ -155,8 +155,8 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// Asks the operator to confirm a state whose cluster was itself restored, since a practice restore looks
-/// just like a real one. `store` holds the state of the original cluster, and is `None` if that is local.
+/// Asks the operator to confirm `chosen`, the state of a cluster that was restored from `parent`, since that
+/// restore may have been only practice. `store` has the backup of `parent`; `None` means a local file.
 fn confirm_branch(
     here: &ThisMachine,
     chosen: &ChosenState,

@@ -40,7 +40,7 @@ pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, Cli
     )))
 }
 
-/// Tells the cluster of the last good backup in `target`, which ended after the restored state was taken.
+/// Reports the last good backup in `target` to the cluster, whose restored state predates that backup's end.
 pub(super) async fn report_last_backup(client: &Client, target: &Store) -> Result<(), CliError> {
     let backup = Backup::open(target).await?;
     let good = backup.generations().into_iter().filter(|generation| generation.failed_keys == 0);

@@ -46,8 +46,8 @@ pub(super) struct Decisions {
     told: Update,
     /// The latest hard deadline that the guard has acknowledged.
     guarded_until: i64,
-    /// When this process noticed that `guarded_until` had passed. If this process was paused, the guard's
-    /// acknowledgement of a later deadline may still be unread.
+    /// When this process noticed that `guarded_until` had passed. The guard's timeout counts from here: if
+    /// this process was paused, the guard's acknowledgement of a later deadline may still be unread.
     unguarded_since: Option<i64>,
     /// The pid of the command's main process, while it runs.
     pub(super) main: Option<i32>,
@@ -59,7 +59,7 @@ pub(super) struct Decisions {
     guard_killed: bool,
     pub(super) lost: Option<Lost>,
     pub(super) code: Option<u8>,
-    /// The signal that has ended the command or its grace period.
+    /// The signal that killed the command, or that cut short the grace period of its leftover processes.
     died_of: Option<i32>,
     pub(super) not_started: Option<String>,
     /// The reason why no containment method was available, if none was.
@@ -68,7 +68,6 @@ pub(super) struct Decisions {
     pub(super) gone: bool,
 }
 
-/// Converts a lease's deadlines into an update for the guard.
 fn update(deadlines: Deadlines) -> Update {
     let boot_ms = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
     Update {
@@ -106,7 +105,7 @@ impl Decisions {
 
     fn lose(&mut self, why: Lost) {
         self.lost = Some(why);
-        // Kill the command only on `NotHolder`. The guard enforces a lease's deadlines by itself.
+        // Order a kill only on `NotHolder`. If a deadline has passed, the guard ends the command by itself.
         if why == Lost::NotHolder {
             self.told.end = Some(EndNow::Hard);
         }
@@ -170,14 +169,14 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // The guard's final report is not due yet: the other processes now get a grace period.
+                // Stop timing the guard: the command's leftover processes get a grace period first.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }
             }
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
-            // A kill that this process did not request means that the deadline has passed.
+            // Ignore a kill that this process requested. Any other means that the deadline has passed.
             Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,

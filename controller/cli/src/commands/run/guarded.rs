@@ -90,8 +90,8 @@ impl Guarded {
         // Become a subreaper, so that this process inherits and can kill the orphans of a dead guard.
         prctl::set_child_subreaper(true)?;
         let arm_line = line(arm)?;
-        // Raise the priority of this thread above the command's, since this thread renews the lease. The
-        // guard must have been forked by now.
+        // Raise the priority of this thread above the command's, since this thread renews the lease. Do so
+        // only after the guard has been forked.
         precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));
@@ -125,8 +125,8 @@ impl Guarded {
 
     fn watch_main(&mut self, pid: i32) {
         self.main_pid = Some(pid);
-        // The pidfd is optional. Without it the command's exit goes unseen only if the guard is suspended,
-        // and the key then stays held until its deadline.
+        // Continue if no pidfd can be opened. The guard reports the command's exit too; only if the guard is
+        // suspended does the exit go unseen, and the key then stays held until its deadline.
         let handle = processes::handle(pid).ok().flatten();
         // SAFETY: an `OwnedFd` stays the same open descriptor until it is dropped.
         let watched = handle.map(|fd| unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) });

@@ -354,7 +354,7 @@ async fn hold(
         guarded.kill();
         return Ok(Left::Nothing);
     }
-    // As PID 1, wait only until the hard deadline: exiting then kills even other users' processes.
+    // As PID 1, wait only until the hard deadline: this process's exit kills all others, of any user.
     let left_ms =
         if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
     let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Longest expected delay between a sender's signalling this process and signalling the witness process.
 const SENDER_TIMEOUT: Duration = Duration::from_millis(100);
-/// Blocking sleep after a signal, to let a preempted sender run. Tokio's timers are too coarse for it.
+/// How long to block after a signal, so that its preempted sender can run. Tokio's timers are too coarse.
 const SENDER_GRACE: Duration = Duration::from_micros(100);
 const SENDER_CHECK_EVERY: Duration = Duration::from_millis(1);
 
@@ -81,7 +81,7 @@ impl Witness {
                 // Check the sender first: if it is idle, all its signals have reached the witness process.
                 let is_sender_done = is_idle(last_sender(signal as i32), SENDER_TIMEOUT);
                 if self.received.contains(signal) || self.pending().contains(signal) {
-                    // Merge repeats until the deadline: timeout(1) signals its child and then the group.
+                    // The command got it too. Wait to absorb repeats: timeout(1) signals child, then group.
                     sleep_until(at).await;
                 } else if is_sender_done {
                     self.undecided.pop_front();

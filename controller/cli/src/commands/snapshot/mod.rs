@@ -34,8 +34,8 @@ use tempfile::NamedTempFile;
 const READ_BYTES: usize = 1 << 20;
 const STANDARD_STREAM: &str = "-";
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Advice to take over the file stores, printed after a restore unless `holdfast-controller` has printed it.
-/// That program omits it if the backup predates the cluster's first use of a store.
+/// Advice to run `files take-over`, printed after a restore if `holdfast-controller` did not print it. That
+/// program omits the advice if the backup predates the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -108,9 +108,9 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// Longest ttl that the old cluster allowed when it stopped; the new cluster grants no key for this long
-    /// after its start. The command asks for it unless `holdfast init` or `holdfast join` set up this
-    /// controller
+    /// How long the new cluster grants no key after its start, so that the old cluster's holders end first.
+    /// Give the old cluster's last --max-ttl; by default the value recorded on a controller's machine that
+    /// `holdfast init` or `holdfast join` set up, or else the command asks
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -366,7 +366,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // A directory as the source must be of format 0, whose ttl was fixed, so `--quarantine` is not needed.
+    // Skip `--quarantine` when restoring a data directory: that must be of format 0, whose ttl was fixed.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
@@ -382,7 +382,7 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     out.text(TAKE_OVER_STEP)
 }
 
-/// Runs `holdfast-controller restore`, and returns its standard output, which is JSON if `out` is.
+/// Runs `holdfast-controller restore`, and returns its standard output, which is JSON with `--json`.
 pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));

@@ -164,7 +164,7 @@ async fn upload(
         reuses: begun.reuses,
         format: SaveFormat::V2,
         now_ms: begun.id.sequence,
-        // Keep no history, since the cluster pins the saves that versions and backends need.
+        // Keep no history of uploads: the cluster itself retains the code that versions and backends use.
         keep_ms: 0,
     };
     let key = store.key(CODE_NAMESPACE, name);

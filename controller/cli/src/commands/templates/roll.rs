@@ -152,7 +152,7 @@ impl KeptKeys {
         let backends = restarter.backends(None).await?;
         let template = client.template(name).await?;
         let now = cluster_now(client).await?;
-        // Skip keys kept only by an alarm: such a job may never settle, and more can become due at any time.
+        // Skip keys that run only for an alarm: such a job may exit early, and more can fall due at any time.
         listed.retain(|kept| !kept.by_alarm && !failing.contains_key(&kept.key));
         let config = TemplateConfig::of_shown(&template.spawn_config);
         listed.retain(|kept| config.serves(&kept.key.namespace));
@@ -179,15 +179,15 @@ impl KeptKeys {
         key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)
     }
 
-    /// Picks the key that must work with the newest version before a healthy one is restarted. Prefers a key
-    /// that is already down or failing. If no key is `working` yet, picks one that already has the version.
+    /// Picks the next key on which to test the newest version, before any healthy key is restarted: one that
+    /// is down or failing or else, while `working` is 0, one that already runs that version.
     fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
         let unhealthy =
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));
         let mut key =
             unhealthy.or(self.keys.iter().find(|key| working == 0 && !self.is_outdated(key)))?.clone();
-        // Do not restart a backend that has the newest version. Only failures of backends with a fencing
-        // token above `token` count, so lower it to include this backend.
+        // If the backend already has the newest version, watch it instead of restarting it. Lower `token` so
+        // that its failure counts: only backends with a fencing token above `token` are considered.
         if !self.is_outdated(&key) && key.running.take().is_some() {
             key.token = key.token.saturating_sub(1);
         }

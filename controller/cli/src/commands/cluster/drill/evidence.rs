@@ -185,7 +185,7 @@ impl Evidence {
         self.counts.renewals += 1;
     }
 
-    /// Sets the time until which `token` may use `key`: a new deadline, or now if it is about to be released.
+    /// Records until when the holder of `token` may use `key`: its hard deadline, or the time of its release.
     pub(super) fn holds_until(&mut self, key: &str, token: u64, until_ms: u64) {
         self.keys.entry(key.to_owned()).or_default().holders.insert(token, until_ms);
     }
@@ -222,7 +222,7 @@ impl Evidence {
     }
 }
 
-/// Returns true if member `id` responds to the controller that supplied `view`, or if nothing was measured.
+/// Returns true if `view` has a round-trip time for member `id`, or has no round-trip times at all.
 pub(super) fn responds(view: &ClusterInfo, id: u64) -> bool {
     view.round_trips.is_empty() || view.round_trips.iter().any(|trip| trip.member == id)
 }

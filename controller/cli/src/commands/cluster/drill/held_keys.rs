@@ -18,8 +18,8 @@ const RETRY_MS_MAX: u64 = 2_000;
 
 /// Returns the longest write pause that a healthy holder is sure to survive.
 ///
-/// At worst the pause begins just before a renewal, which leaves `soft` minus `renew`. The end of that window
-/// is reserved, because the holder's first retry after the pause may come later than the drill's first write.
+/// At worst the pause begins just as a renewal is due, and the holder has until its soft deadline. A margin
+/// is subtracted from that window, since the holder's next retry may come some time after writes resume.
 fn safe_pause_ms(lease: LeaseConfig) -> u64 {
     let window_ms = lease.soft_terminate_ms.saturating_sub(lease.renew_ms);
     window_ms - (window_ms / 3).min(RETRY_MS_MAX)
@@ -68,7 +68,7 @@ impl HeldKeys {
         Self { formed, ..Self::default() }
     }
 
-    /// Returns the longest write pause that keys with the default lease or the minimum backend ttl survive.
+    /// Returns the longest write pause that both the default lease and the shortest backend ttl survive.
     pub(super) fn assumed_safe_pause_ms(&self) -> u64 {
         safe_pause_ms(LeaseConfig::of_ttl(BACKEND_TTL_MS_MIN)).min(safe_pause_ms(self.formed))
     }
@@ -113,8 +113,8 @@ impl HeldKeys {
         self.known.insert(tenure, TrackedKey { since_ms, ttl_ms });
     }
 
-    /// Records a release or an expiry. The pause since `last_write_ms` counts for the key, because a holder
-    /// that has given up may release it before the drill's own next write succeeds.
+    /// Records that a key was released or expired, and checks it against the write pause still open since
+    /// `last_write_ms`: a holder that gave up may release its key before the drill's next write succeeds.
     pub(super) fn freed(&mut self, last_write_ms: u64, at_ms: u64, tenure: &KeyTenure) {
         if let Some(since_ms) = self.unread.remove(tenure) {
             self.record_unchecked(overlap_ms(since_ms, last_write_ms, at_ms));

@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
-/// The cluster counts as serving again after this many new grants, renewals and refusals each. Up to two of
-/// each may date from before the failover.
+/// After a failover, the drill waits for this many grants, as many renewals and as many refusals. Fewer prove
+/// nothing, because up to two responses of each kind may date from before the failover.
 const RESPONSES_MIN: u64 = 3;
 /// Attempts per leader handover, since a healthy member can miss one while it is briefly busy.
 const HANDOVER_ATTEMPTS: u32 = 3;

@@ -26,7 +26,7 @@ pub(super) struct MovingMachines<'a> {
 }
 
 impl<'a> MovingMachines<'a> {
-    /// Returns `None` unless this is a controller's machine whose shared settings name one of the two stores.
+    /// Returns `None` unless this is a controller's machine whose shared settings use store `from` or `to`.
     pub(super) async fn find(
         client: &'a Client,
         place: &DirArgs,

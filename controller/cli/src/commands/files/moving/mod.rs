@@ -49,7 +49,7 @@ struct Mover<'a> {
     target: Store,
     /// The ownership epoch in which this cluster claims the target store.
     epoch: u64,
-    /// Whether some keys may be in the target, where they cannot start until the machines are switched too.
+    /// Whether some keys may already use the target store. They cannot start until the drones use it too.
     is_half_done: AtomicBool,
     out: &'a Out,
     /// Warnings already printed, to avoid repeats, since each key is copied several times.
@@ -72,7 +72,7 @@ pub(super) async fn run(
     }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
-    // If no other store is in use, this is the rerun of a move: the source is the one with the latest epoch.
+    // If only the target store is in use, a move is being rerun: default to the most recently claimed other.
     let others = || stores.iter().filter(|store| store.url != target.url());
     let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
     let named =
@@ -102,7 +102,7 @@ pub(super) async fn run(
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
-        // Record the target's new epoch in the cluster now, since drones cannot use that store until then.
+        // Record this cluster's claim on the target store now, so that the drones that have it can use it.
         mover.switch(&[]).await?;
     }
 
@@ -138,8 +138,8 @@ pub(super) async fn run(
     out.result(&result(keys), &format!("moved {} from {from} to {to}.\n{notes}", count(keys as u64, "key")))
 }
 
-/// Completes when a signal aborts the move. Once keys are being switched, finishing is the fastest way to
-/// restart them, so only a further Ctrl-C aborts. SIGHUP does not, as a lost terminal can send it twice.
+/// Completes when a signal aborts the move. Once keys are being switched, finishing restarts them soonest, so
+/// the first signal only warns, and only Ctrl-C aborts after it. A lost terminal can send SIGHUP twice.
 async fn until_given_up(
     mut next_signal: impl AsyncFnMut() -> i32,
     is_half_done: &AtomicBool,
@@ -184,7 +184,7 @@ impl Mover<'_> {
     ) -> Result<(usize, String), CliError> {
         let moved = self.stop_and_move(machines, present).await?;
         let notes = machines.switch(self.source.store.url(), self.target.url()).await?;
-        // Check again: until the settings changed, a starting drone could still create a key in the source.
+        // Move any key that a starting drone created in the source store before the settings changed.
         let records = self.client.list_files_and_code().await?;
         let late = records.iter().any(|it| it.store == self.source.store.url());
         Ok((moved + if late { self.stop_and_move(machines, present).await? } else { 0 }, notes))
@@ -303,7 +303,7 @@ impl Mover<'_> {
         let files = key.files_in(&self.target);
         let complete = |save: Save| files.complete(save.id, None, verified(&self.source.store));
         let completed = self.source.with_latest(key, save, complete).await?;
-        // Copy the whole remaining history, since only the store's garbage collector knows `--files-keep`.
+        // Copy every earlier save that still exists, since this command does not know `--files-keep`.
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
         // Return the original `save` if its id is unchanged, because the cluster compares it with its record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
@@ -330,8 +330,8 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // Retry with the save in the cluster's record. If the key ran after the source store was
-                // taken over, that record is right, and the later save came from the store's former owner.
+                // Retry a refused key with the save in the cluster's record. If the key has run since this
+                // cluster took over the source store, any later save there is the former owner's.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
@@ -398,8 +398,8 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // Copy the source's earlier ownership claims, so that a restore accepts a backup of the source for the
-    // target too. Write them last, or an interruption would leave a former cluster owning the target.
+    // Copy the source's earlier ownership claims to the target, so that a restore of the target accepts a
+    // backup of the source. Do this last, or an interruption would leave a former cluster as the owner.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;
@@ -416,7 +416,7 @@ fn target_epoch(
     stores: &[FilesStoreInfo],
 ) -> Option<u64> {
     let record = stores.iter().find(|store| store.url == url);
-    // True if the claim is that of an ancestor cluster, which moved all keys from the target to the source.
+    // Whether cluster `id` is an ancestor of this one that moved all keys out of the target store.
     let has_left = |id: &str, epoch: u64| {
         record.is_some_and(|store| store.keys == 0)
             && source_claims

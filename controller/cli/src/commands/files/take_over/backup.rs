@@ -1,4 +1,4 @@
-//! Copies saves that the built-in store lacks from a backup. The take-over then finds them by listing.
+//! Fills the built-in store with the saves that only a backup has, so that a take-over finds them there.
 
 use super::branch::{self, BranchChoice};
 use super::is_complete;

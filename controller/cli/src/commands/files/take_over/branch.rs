@@ -20,7 +20,7 @@ impl BranchChoice {
     }
 }
 
-/// Fetches the backup's controller snapshots, unless its ownership claims show which cluster to follow.
+/// Downloads the controllers' states from `backup`, if they are needed to choose whose saves to restore.
 pub(super) async fn states(
     sources: FilesSources<'_>,
     backup: &Store,

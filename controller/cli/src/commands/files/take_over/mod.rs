@@ -105,7 +105,7 @@ fn possible_loss(backup: Option<&Store>) -> String {
     )
 }
 
-/// Returns true if only the built-in store is in use. False on errors: the controller then picks a store.
+/// Returns true if only the built-in store is in use. Returns false on errors, so the controller chooses.
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
@@ -124,8 +124,8 @@ pub(crate) fn take_over_hint(store: &FilesStoreInfo) -> String {
     format!("{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}")
 }
 
-/// Refuses `--from` if the cluster already owns the built-in store. The backup's claims could displace the
-/// cluster's own, and the backup's saves would be ignored.
+/// Refuses `--from` if the cluster already owns the built-in store. Copying the backup into that store could
+/// record another cluster as its owner, and the copied saves would be ignored.
 async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
         return Err(CliError::Failed(format!(

@@ -173,7 +173,7 @@ async fn read_key(
 ) -> Result<KeyFindings, FilesError> {
     let files = store.key(&key.0, &key.1);
     let mut found = nothing_found(key, recorded);
-    // From a backup, a restore falls back to earlier saves. In a live store, only the last one counts.
+    // List the saves to try, as a restore would: all that a backup keeps, but only a live store's last one.
     let candidates = match backup {
         Some(backup) => {
             let kept = backup.saves(&files).await?;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use tempfile::TempDir;
 
-/// Removes the directory once this process exits and `read` sees EOF. The pause lets its children exit.
+/// Removes directory `$1` when `holdfast` exits and so closes stdin. The sleep lets its children exit.
 const CLEANER_SCRIPT: &str = r#"trap '' HUP INT QUIT TERM; read -r line; sleep 1; rm -rf -- "$1""#;
 
 pub(super) struct ScratchDir {

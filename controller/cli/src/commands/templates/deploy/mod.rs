@@ -1,7 +1,7 @@
 //! `holdfast templates deploy` and `rollback`.
 //!
-//! The cluster judges the new version's trial on one key, and the remaining restarts follow from the versions
-//! that backends run. Both commands can therefore be interrupted, and `deploy` resumes either.
+//! Both commands can be interrupted, and `deploy` resumes either, because they keep no state: the cluster
+//! judges the trial of a new version on one key, and each backend's version shows if it needs a restart.
 
 mod files;
 mod trial;
@@ -117,7 +117,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // Test a template's only version again, or repeating a failed first deploy would pass as "unchanged".
+        // If the template has only one version, test it again, so that a failed first deploy fails again.
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -247,7 +247,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         }
         prefetch::run(client, &args.name, history.spawn_config(target), args.timeout.timeout_ms, out).await?;
     }
-    // Giving a cause marks this version as failed, so that a second rollback does not return to it.
+    // Give a cause, which marks the current version as failed, so that a second rollback skips it.
     let mut request =
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
     request.to = args.to;
@@ -274,7 +274,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let history = client.template_versions(name).await?;
     let version = history.current;
     let config = history.spawn_config(version);
-    // `proven` is a lower bound on the number of keys that count as working with this version.
+    // `proven` is how many keys are assumed to work with this version, even if none is seen running it.
     let (state, previous, proven) = match change {
         Change::Unchanged => ("unchanged", None, 0),
         Change::Released { previous } => ("released", Some(previous), 1),
@@ -300,7 +300,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let watching = if config.has_own_data() { WatchMode::BeforeNext } else { WatchMode::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
-    // Keys that were already failing are not blamed on a version, but a rollback must fix at least one.
+    // Fail if a healthy key broke, or if this is a rollback and none of the restarted keys works.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || !rollout.pinned.is_empty() || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;

@@ -205,8 +205,8 @@ async fn harm(
 }
 
 /// Returns the keys to try, in order: the already `chosen` key; ready keys that are neither failing nor
-/// pinned; `try_key`; other ready keys; kept or starting keys. Within a group `try_key` comes first, then
-/// kept keys, because only for a kept key is an exit with 0 a failure.
+/// pinned; `try_key`; other ready keys; keys that are kept running or starting. Each group has `try_key`
+/// first, then the keys that are kept running, since they also reveal a version that exits with 0.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -273,8 +273,8 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // Give up on a key that was already failing: it yields no verdict, and once it has served with the
-        // new version it is not moved back to the old one.
+        // Withdraw the trial from a key that was already failing and keeps failing: its failures decide
+        // nothing, and once it has served with the new version, it is not moved back to the old one.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?

@@ -54,7 +54,7 @@ fn of_value(message: &str, config: &Value) -> Option<Problem> {
     if message.starts_with("the code ") && config.get("code").is_some() {
         return Some(Problem { field: FieldPath::resolve("code", config), text: message.to_owned() });
     }
-    // The request was valid JSON. serde_json also gives this error for a value of the wrong type for an enum.
+    // Treat "not JSON" as a type error: serde_json also reports it for a wrongly typed value of an enum.
     if message.starts_with("body is not JSON") {
         let (field, cause) =
             wrong_type("", config).unwrap_or_else(|| (FieldPath::default(), message.to_owned()));

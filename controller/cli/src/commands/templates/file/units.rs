@@ -12,7 +12,7 @@ enum ApiUnit {
     Microseconds,
 }
 
-/// Every field that has a unit, by full path, since a variable or a label can have any name.
+/// The full path of each field that has a unit. A bare name could also match a variable or a label.
 const FIELDS: [(&str, ApiUnit); 13] = [
     ("ttl_ms", ApiUnit::Milliseconds),
     ("max_idle_seconds", ApiUnit::Seconds),
