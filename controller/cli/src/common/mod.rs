@@ -9,6 +9,7 @@ pub(crate) mod format;
 pub(crate) mod http;
 pub(crate) mod interrupt;
 pub(crate) mod listing;
+pub(crate) mod local_files;
 mod output;
 mod programs;
 pub(crate) mod progress;

@@ -7,6 +7,7 @@ use super::layout::{
 };
 use super::record::Machine;
 use super::services::output;
+use crate::common::local_files::{parent_dir, persist};
 use crate::common::{CliError, Out};
 use clap::Args;
 use holdfast_api::machine::MachineRole;
@@ -51,7 +52,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
     }
     let _lock = layout.lock_with_retry().await?;
     let failed = |error| CliError::io(format!("writing {file}"), error);
-    let dir = args.file.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let dir = parent_dir(&args.file);
     let partial = tempfile::NamedTempFile::with_prefix_in(".holdfast-", dir).map_err(failed)?;
     let (root, settings) = paths(&layout);
     let mut arguments = vec![
@@ -66,9 +67,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
         .extend(units.filter(|name| name.starts_with("holdfast-")).map(|name| format!("{UNITS_DIR}/{name}")));
     let packed = tar(&root, partial.path(), &Vec::from_iter(arguments.iter().map(String::as_str))).await;
     packed.map_err(|why| CliError::Failed(format!("{file} was not written: {why}")))?;
-    partial.as_file().sync_all().map_err(failed)?;
-    partial.persist(&args.file).map_err(|error| failed(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    persist(partial, &args.file).map_err(failed)?;
     let text = format!(
         "{file} has this machine's settings and the cluster's CAs. Keep it off the machines, and guard it like an \
          admin token.\nIf no machine is left, `holdfast restore --settings FILE` needs it."

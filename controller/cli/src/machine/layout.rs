@@ -2,6 +2,7 @@
 
 use super::args::DirArgs;
 use super::settings_files::variables;
+use crate::common::local_files::persist;
 use crate::common::{CliError, every};
 use backon::Retryable;
 use holdfast_api::time::WallTime;
@@ -200,9 +201,7 @@ impl Layout {
             file.write_all(text.as_bytes())?;
             chown(file.path(), None, group)?;
             file.as_file().set_permissions(Permissions::from_mode(mode))?;
-            file.as_file().sync_all()?;
-            file.persist(&path)?;
-            File::open(&dir)?.sync_all()
+            persist(file, &path)
         };
         write().map_err(|error: io::Error| CliError::io(format!("writing {}", path.display()), error))
     }

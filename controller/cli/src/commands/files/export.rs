@@ -3,6 +3,7 @@
 use super::args::ExportArgs;
 use super::store::{self, Access};
 use crate::common::format::{clean, time};
+use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::saves::described;
 use crate::common::{CliError, KeyArgs, Out, interrupt};
 use holdfast_api::files::{Save, SaveId, SaveKind};
@@ -76,20 +77,16 @@ pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), Cl
 
 /// Replaces `target` atomically with the archive, through a temporary file that is removed on failure.
 async fn replace(files: &KeyStore, save: &Save, target: &Path) -> Result<(), CliError> {
-    let dir = target.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let doing = format!("writing {}", target.display());
     let failed = |error| CliError::io(&doing, error);
     let interrupted = interrupt::catch()?;
-    let partial =
-        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let partial = partial_file(parent_dir(target)).map_err(failed)?;
     let file = partial.as_file().try_clone().map_err(failed)?;
     tokio::select! {
         written = write(files, save, file, &doing) => written?,
         () = interrupted => return Err(CliError::Failed("interrupted: nothing was exported".to_owned())),
     }
-    partial.as_file().sync_all().map_err(failed)?;
-    partial.persist(target).map_err(|error| failed(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)
+    persist(partial, target).map_err(failed)
 }
 
 async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result<(), CliError> {

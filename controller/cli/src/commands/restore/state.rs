@@ -5,6 +5,7 @@ use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
+use crate::common::local_files::persist;
 use crate::common::{CliError, ask_number, sibling_program};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
@@ -219,9 +220,7 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
 /// Persists an exported state as one of the backups in `dir`.
 fn keep(partial: NamedTempFile, dir: &Path) -> io::Result<()> {
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
-    partial.as_file().sync_all()?;
-    partial.persist(dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))?;
-    File::open(dir)?.sync_all()
+    persist(partial, &dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))
 }
 
 fn is_exported(file: &Path) -> bool {

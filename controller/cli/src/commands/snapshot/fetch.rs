@@ -2,6 +2,7 @@
 
 use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
+use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, interrupt, progress};
 use holdfast_api::lineage::{self, StoreClaim};
@@ -9,7 +10,6 @@ use holdfast_backup::{Reader, Summary};
 use holdfast_files::{FilesError, Store};
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::path::Path;
 use tempfile::NamedTempFile;
 
@@ -19,7 +19,7 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
         return Err(CliError::Usage(format!("{} is not a regular file", target.display())));
     }
     let store = open_external(url)?;
-    let dir = target.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
+    let dir = parent_dir(target);
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     let interrupted = interrupt::catch()?;
     let fetched = tokio::select! {
@@ -39,9 +39,7 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let summaries = Vec::from_iter(std::iter::once(summary.clone()).chain(earlier));
     // Ignore a failure to read the store's ownership claims, which at worst causes a needless warning.
     warn_of_branches(&summaries, &store.claims().await.unwrap_or_default(), out);
-    partial.as_file().sync_all().map_err(failed)?;
-    partial.persist(target).map_err(|error| failed(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    persist(partial, target).map_err(failed)?;
     let text = format!("{}, made at {}", super::saved(target.display(), &summary), time(summary.made_at));
     out.result(&json!({ "file": target.to_string_lossy(), "backup": summary }), &text)
 }
@@ -73,11 +71,7 @@ pub(crate) async fn newest_of_each(
         if clusters.contains(&cluster) {
             continue;
         }
-        let mut partial = tempfile::Builder::new()
-            .prefix(".holdfast-")
-            .suffix(".part")
-            .tempfile_in(dir)
-            .map_err(&failed)?;
+        let mut partial = partial_file(dir).map_err(&failed)?;
         let fetched = progress::until("fetching", store.get_controller_backup(number, &mut partial)).await;
         match fetched {
             Ok(()) => {

@@ -8,6 +8,7 @@ pub(crate) mod fetch;
 mod retention;
 
 use crate::common::format::{clean, duration, time};
+use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::{CliError, Out, ask_value, confirm, fields, interrupt, progress, sibling_program};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
@@ -219,11 +220,7 @@ fn saved(target: impl Display, summary: &Summary) -> String {
 /// Saves a verified backup atomically. Deletes old backups only once the new one is durable.
 async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     let is_rotated = keep.is_some() || target.is_dir();
-    let dir = match target.parent() {
-        _ if is_rotated => target,
-        Some(dir) if dir != Path::new("") => dir,
-        _ => Path::new("."),
-    };
+    let dir = if is_rotated { target } else { parent_dir(target) };
     // Refuse devices, pipes and links such as `/dev/stdout`, which the rename would replace.
     let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
     if !is_rotated && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
@@ -234,16 +231,14 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
     }
     let interrupted = interrupt::catch()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
-    let mut partial =
-        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let mut partial = partial_file(dir).map_err(failed)?;
     let summary = tokio::select! {
         summary = download(client, &mut partial, failed) => summary?,
         () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
     };
     let name = retention::name(&summary.cluster_id, summary.made_at);
     let file = if is_rotated { dir.join(&name) } else { target.to_owned() };
-    partial.persist(&file).map_err(|error| failed(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    persist(partial, &file).map_err(failed)?;
     if is_rotated {
         let deleted = retention::prune(dir, &name, keep).map_err(|error| {
             CliError::io(format!("{} is saved; deleting older ones", file.display()), error)
