@@ -1,9 +1,21 @@
-//! Replaces local files atomically.
+//! Reads local files, and replaces them atomically.
 
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::written::read_text;
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use tempfile::NamedTempFile;
+
+/// Reads text that must fit in a request from `path`, where `-` is stdin. Also returns a name for messages.
+pub(crate) fn read_file_or_stdin(path: &Path) -> (Cow<'_, str>, io::Result<String>) {
+    let bytes_max = BODY_BYTES_MAX as u64;
+    match path.to_str() {
+        Some("-") => ("standard input".into(), read_text(io::stdin(), bytes_max)),
+        _ => (path.to_string_lossy(), File::open(path).and_then(|file| read_text(file, bytes_max))),
+    }
+}
 
 /// Returns the directory that contains `file`, which is `.` for a bare file name.
 pub(crate) fn parent_dir(file: &Path) -> &Path {

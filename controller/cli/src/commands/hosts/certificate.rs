@@ -1,16 +1,14 @@
 use crate::common::certificates::cells;
 use crate::common::format::{clean, time, word};
 use crate::common::listing::{self, Limit};
+use crate::common::local_files::read_file_or_stdin;
 use crate::common::{Cell, CliError, Out};
 use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::certificates::{CertificateInfo, CertificateSource};
-use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::written::read_text;
 use holdfast_client::Client;
 use holdfast_tls::{Bundle, certificates_in};
 use serde_json::json;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -73,14 +71,10 @@ pub(super) async fn run(client: &Client, args: CertificateArgs, out: &Out) -> Re
 }
 
 fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
-    let bytes_max = BODY_BYTES_MAX as u64;
     let mut sources = Vec::new();
     let mut texts = Vec::<String>::new();
     for path in files {
-        let (source, text) = match path.to_str() {
-            Some("-") => ("standard input".into(), read_text(std::io::stdin(), bytes_max)),
-            _ => (path.to_string_lossy(), File::open(path).and_then(|file| read_text(file, bytes_max))),
-        };
+        let (source, text) = read_file_or_stdin(path);
         match text {
             Ok(text) if text.contains("-----BEGIN ") => {
                 // Drop duplicates: certbot's fullchain.pem repeats cert.pem and chain.pem.

@@ -8,15 +8,13 @@ mod syntax;
 mod units;
 
 use crate::common::format::clean;
+use crate::common::local_files::read_file_or_stdin;
 use crate::common::{CliError, Out};
 use field::{FieldPath, Problem};
 use holdfast_api::ApiErrorKind::{InvalidRequest, NoClusterProvided};
-use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::written::read_text;
 use holdfast_client::ClientError;
 use holdfast_logging::abridged;
 use serde_json::{Map, Value};
-use std::fs::File;
 use std::path::Path;
 use syntax::Source;
 
@@ -39,11 +37,7 @@ impl TemplateFile {
                  the directory with --code {path}"
             )));
         }
-        let bytes_max = BODY_BYTES_MAX as u64;
-        let (name, text) = match path.to_str() {
-            Some("-") => ("standard input".into(), read_text(std::io::stdin(), bytes_max)),
-            _ => (path.to_string_lossy(), File::open(path).and_then(|file| read_text(file, bytes_max))),
-        };
+        let (name, text) = read_file_or_stdin(path);
         let text = text.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
         Self::parse(&name, &text)
     }
