@@ -2,7 +2,7 @@
 
 use crate::commands::cluster::retry_until_done;
 use crate::common::certificates::acme_request;
-use crate::common::{CliError, Out, every};
+use crate::common::{CliError, Out, every, if_found};
 use crate::machine;
 use crate::machine::args::{MachineArgs, domain};
 use crate::machine::checks::{self, refused, verdict};
@@ -25,7 +25,7 @@ use holdfast_api::machines::{
     BackupStore, CreateJoinToken, IsolationSettings, JoinRequest, PLACEHOLDER_DOMAIN, SharedSettings,
 };
 use holdfast_api::{ApiErrorKind, LeaseConfig};
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, RequestOptions};
 use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
 use holdfast_settings::duration_ms;
 use nix::unistd::Uid;
@@ -284,8 +284,8 @@ async fn set_up(
                     .await?;
             client(&JoinToken::parse(&token)?.secret())?.join(request).await?;
         }
-        unless_missing(admin.revoke_join_token(OWN_TOKEN).await)?;
-        unless_missing(admin.revoke_access_token(BOOTSTRAP_NAME).await)?;
+        if_found(admin.revoke_join_token(OWN_TOKEN).await)?;
+        if_found(admin.revoke_access_token(BOOTSTRAP_NAME).await)?;
         install::write_settings(plan, Entry::Added, api_ca, proxy_ca)?;
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
@@ -339,10 +339,6 @@ async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Res
 
 /// Creates a join token, first revoking any of that name that an interrupted run left behind.
 async fn replace_token(admin: &Client, token: CreateJoinToken) -> Result<String, CliError> {
-    unless_missing(admin.revoke_join_token(&token.name).await)?;
+    if_found(admin.revoke_join_token(&token.name).await)?;
     Ok(admin.create_join_token(&token).await?.token)
-}
-
-fn unless_missing(revoked: Result<(), ClientError>) -> Result<(), ClientError> {
-    revoked.or_else(|error| if error.kind() == Some(ApiErrorKind::NotFound) { Ok(()) } else { Err(error) })
 }

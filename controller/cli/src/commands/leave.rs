@@ -1,6 +1,6 @@
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, if_found, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
@@ -202,10 +202,8 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
     let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT));
     let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };
     loop {
-        let remaining = match client.drain_own_drone(&request).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => 0,
-            drained => drained?.remaining.unwrap_or(0),
-        };
+        let drained = if_found(client.drain_own_drone(&request).await)?;
+        let remaining = drained.and_then(|drained| drained.remaining).unwrap_or(0);
         if remaining == 0 {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 use crate::commands::connect::spawn_args::read_env_file;
-use crate::common::format::{clean, count, key};
+use crate::common::format::{clean, count};
 use crate::common::{CliError, KeyArgs, Out};
 use futures::TryStreamExt;
 use holdfast_api::key_settings::{ChangeKeyEnv, check_variable};
@@ -30,11 +30,11 @@ pub(crate) struct EnvArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(), CliError> {
-    let KeyArgs { name, namespace } = &args.key;
+    let of = &args.key;
     if args.variables.is_empty() && args.env_file.is_empty() && args.unset.is_empty() {
-        return show(client, &args.key, out).await;
+        return show(client, of, out).await;
     }
-    let mut request = ChangeKeyEnv::new(name).with_namespace(namespace);
+    let mut request = ChangeKeyEnv::new(&of.name).with_namespace(&of.namespace);
     for path in &args.env_file {
         let variables = read_env_file(path, |name| check_variable("env", name).is_ok())?;
         request.env.extend(variables.into_iter().map(|(name, value)| (name, Some(value))));
@@ -50,14 +50,12 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
     let has_changed = client.change_key_env(&request).await?;
     warn_of_unlisted(client, &request, out).await;
     let text = format!(
-        "changed {} of {}; a running backend keeps the old ones until `holdfast keys restart`",
-        count(request.env.len() as u64, "variable"),
-        key(namespace, name)
+        "changed {} of {of}; a running backend keeps the old ones until `holdfast keys restart`",
+        count(request.env.len() as u64, "variable")
     );
-    let text =
-        if has_changed { text } else { format!("{} has these settings already", key(namespace, name)) };
+    let text = if has_changed { text } else { format!("{of} has these settings already") };
     let changed = if has_changed { request.env.keys().collect() } else { Vec::new() };
-    out.result(&json!({ "name": name, "namespace": namespace, "changed": changed }), &text)
+    out.result(&json!({ "name": of.name, "namespace": of.namespace, "changed": changed }), &text)
 }
 
 async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out) -> Result<(), CliError> {

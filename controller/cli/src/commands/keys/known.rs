@@ -1,5 +1,5 @@
 use crate::commands::files::import::wait_for_abandoned_lock;
-use crate::common::format::{clean, duration, key};
+use crate::common::format::{clean, duration};
 use crate::common::{Cell, CliError, KeyArgs, Out, confirm, progress};
 use holdfast_api::files_backups::BackupStatus;
 use holdfast_api::key_settings::KnownKey;
@@ -28,23 +28,22 @@ pub(super) fn row(known: &KnownKey) -> Vec<Cell> {
 }
 
 pub(super) async fn delete(client: &Client, of: &KeyArgs, yes: bool, out: &Out) -> Result<(), CliError> {
-    let named = key(&of.namespace, &of.name);
     if !yes {
         let risk = format!(
-            "This kills the backend of {named}, revokes its URLs, and deletes its files with all their saves, its alarm, its variables \
+            "This kills the backend of {of}, revokes its URLs, and deletes its files with all their saves, its alarm, its variables \
              and its host names. Only a backup can bring its files back."
         );
         confirm(&risk, "Delete the key?", "to delete it", out)?;
     }
     wait_for_abandoned_lock(client, of).await;
     let deleting = client.delete_key(&of.name, &of.namespace);
-    let existed = progress::until(&format!("deleting {named}"), deleting).await?;
+    let existed = progress::until(&format!("deleting {of}"), deleting).await?;
     let text = if existed {
         // The deletion has succeeded, so a failed listing must not fail the command.
         let backups = client.backups().await.unwrap_or_default();
-        format!("{named} is deleted{}", backups.iter().map(retention).collect::<String>())
+        format!("{of} is deleted{}", backups.iter().map(retention).collect::<String>())
     } else {
-        format!("nothing was stored of {named}; any URLs of it are revoked")
+        format!("nothing was stored of {of}; any URLs of it are revoked")
     };
     out.result(&json!({ "name": of.name, "namespace": of.namespace, "existed": existed }), &text)
 }

@@ -70,23 +70,21 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             done(out, &of, "is free")
         }
         KeysCommand::Url(args) => url::run(client, args, out).await,
-        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, .. } => {
+        KeysCommand::RevokeTokens { key: of, user, .. } => {
             let whose =
                 user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
             let text = format!(
-                "revoked the key URLs and connection tokens of {whose} for {}, and proxies close their connections\n\
-                 A token with the role connect revokes only those that it has issued.",
-                key(&namespace, &name)
+                "revoked the key URLs and connection tokens of {whose} for {of}, and proxies close their connections\n\
+                 A token with the role connect revokes only those that it has issued."
             );
-            let mut request = RevokeKeyTokens::new(name).with_namespace(namespace);
+            let mut request = RevokeKeyTokens::new(of.name).with_namespace(of.namespace);
             request.user = user;
             client.revoke_tokens_of_key(&request).await?;
             out.result(&request, &text)
         }
-        KeysCommand::Keep { key: KeyArgs { name, namespace }, template, tag } => {
-            let text =
-                format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
-            let request = KeepKey { name, namespace, tag, template };
+        KeysCommand::Keep { key: of, template, tag } => {
+            let text = format!("{of} is kept: it starts from {template} whenever it is free");
+            let request = KeepKey { name: of.name, namespace: of.namespace, tag, template };
             client.keep_key(&request).await?;
             if client
                 .template(&request.template)
@@ -211,8 +209,8 @@ fn backend_row(backend: &BackendInfo, clock: &Clock) -> Vec<Cell> {
     ]
 }
 
-fn done(out: &Out, KeyArgs { name, namespace }: &KeyArgs, what: &str) -> Result<(), CliError> {
-    out.result(&json!({ "name": name, "namespace": namespace }), &format!("{} {what}", key(namespace, name)))
+fn done(out: &Out, of: &KeyArgs, what: &str) -> Result<(), CliError> {
+    out.result(&json!({ "name": of.name, "namespace": of.namespace }), &format!("{of} {what}"))
 }
 
 fn row(info: &KeyInfo) -> Vec<Cell> {

@@ -1,15 +1,11 @@
 use crate::common::format::clean;
-use crate::common::{CliError, KeyArgs};
-use holdfast_api::ApiErrorKind;
+use crate::common::{CliError, KeyArgs, if_found};
 use holdfast_api::http::KeyInfo;
 use holdfast_client::Client;
 
 /// Prevents the renewal of a key. Returns what happens to the key, as a text that follows its name.
 pub(super) async fn prevent(client: &Client, key: &KeyArgs) -> Result<String, CliError> {
-    let held = match client.get_key(&key.name, &key.namespace).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
-        held => Some(held?),
-    };
+    let held = if_found(client.get_key(&key.name, &key.namespace).await)?;
     client.prevent_renewal(&key.name, &key.namespace).await?;
     Ok(consequence(held.as_ref()))
 }

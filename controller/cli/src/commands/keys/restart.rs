@@ -1,7 +1,6 @@
-use crate::common::format::{cause, clean, key, started_from};
-use crate::common::{CliError, KeyArgs, Out, progress};
+use crate::common::format::{cause, clean, started_from};
+use crate::common::{CliError, KeyArgs, Out, if_found, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
-use holdfast_api::ApiErrorKind::NotFound;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{KeyConfig, TerminationReason};
@@ -23,23 +22,20 @@ async fn stopped_backend(client: &Client, of: &KeyArgs) -> Option<BackendInfo> {
 }
 
 pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result<(), CliError> {
-    let named = key(&args.key.namespace, &args.key.name);
-    let (only, template, may_renew) = match client.get_key(&args.key.name, &args.key.namespace).await {
-        Ok(held) => {
+    let of = &args.key;
+    let (only, template, may_renew) = match if_found(client.get_key(&of.name, &of.namespace).await)? {
+        Some(held) => {
             let only = KeyConfig { name: held.name, namespace: held.namespace, tag: held.tag };
             (only, held.template, held.allow_renew)
         }
-        Err(error) if error.kind() == Some(NotFound) => {
-            let Some(last) = stopped_backend(client, &args.key).await else {
-                return Err(CliError::Failed(format!(
-                    "{named} is not running: `holdfast keys show` says why"
-                )));
+        None => {
+            let Some(last) = stopped_backend(client, of).await else {
+                return Err(CliError::Failed(format!("{of} is not running: `holdfast keys show` says why")));
             };
             (last.key, last.template, true)
         }
-        Err(error) => return Err(error.into()),
     };
-    let refused = |why: &str| CliError::Failed(format!("{named} is left as it is: {why}"));
+    let refused = |why: &str| CliError::Failed(format!("{of} is left as it is: {why}"));
     let template = template.ok_or_else(|| refused("its holder was not started from a template"))?;
     // Refuse if the template does not serve the namespace, since the key could not start again.
     if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&only.namespace) {
@@ -50,10 +46,10 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         Some(key) if may_renew => key,
         _ => return Err(refused("it is suspended, or kept with another template")),
     };
-    match progress::until(&format!("restarting {named}"), restarter.restart(&key, 0)).await? {
+    match progress::until(&format!("restarting {of}"), restarter.restart(&key, 0)).await? {
         Restarted::Works(new) => {
             let from = started_from(Some(&template), new.template_version);
-            let mut text = format!("{named} is restarted from {from}: {} is {}", new.id, new.status);
+            let mut text = format!("{of} is restarted from {from}: {} is {}", new.id, new.status);
             if let Ok(Some(pin)) = restarter.pin_of(&only).await {
                 text +=
                     &format!("\nIt {}; see `holdfast templates history {template}`", clean(&pin.describe()));
@@ -62,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         }
         Restarted::Fails(ended) => {
             let output = restarter.output(&ended.id).await;
-            Err(CliError::Failed(format!("{named} does not start: {}{output}", cause(&ended))))
+            Err(CliError::Failed(format!("{of} does not start: {}{output}", cause(&ended))))
         }
         Restarted::TimedOut(why) => Err(CliError::Failed(why)),
     }

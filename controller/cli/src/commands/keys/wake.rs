@@ -1,4 +1,4 @@
-use crate::common::format::{clean, key};
+use crate::common::format::clean;
 use crate::common::{CliError, KeyArgs, Out};
 use holdfast_api::alarms::{AlarmTime, IN_SECONDS_MAX, WakeKey};
 use holdfast_client::Client;
@@ -33,13 +33,12 @@ pub(crate) struct WakeArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: WakeArgs, out: &Out) -> Result<(), CliError> {
-    let WakeArgs { key: KeyArgs { name, namespace }, template, in_ms, at, tag, cancel } = args;
-    let named = key(&namespace, &name);
+    let WakeArgs { key: of, template, in_ms, at, tag, cancel } = args;
     if cancel {
-        let updated = client.cancel_alarm(&name, &namespace).await?;
+        let updated = client.cancel_alarm(&of.name, &of.namespace).await?;
         let text = if updated { "no longer has an alarm" } else { "had no alarm" };
-        let result = json!({ "name": name, "namespace": namespace, "updated": updated });
-        return out.result(&result, &format!("{named} {text}"));
+        let result = json!({ "name": of.name, "namespace": of.namespace, "updated": updated });
+        return out.result(&result, &format!("{of} {text}"));
     }
     let (template, time) = match (template, in_ms, at) {
         (Some(template), Some(ms), None) => (template, AlarmTime::in_seconds(ms as f64 / 1_000.0)),
@@ -50,20 +49,16 @@ pub(crate) async fn run(client: &Client, args: WakeArgs, out: &Out) -> Result<()
             ));
         }
     };
-    let alarm =
-        client.wake_key(&WakeKey::new(name, template, time).with_namespace(namespace).with_tag(tag)).await?;
+    let request = WakeKey::new(&of.name, template, time).with_namespace(&of.namespace).with_tag(tag);
+    let alarm = client.wake_key(&request).await?;
     let template = clean(&alarm.template);
     let at = clean(&alarm.at);
     let then = "it is then kept until its backend moves or deletes the alarm, or exits with 0";
-    out.result(&alarm, &format!("{named} starts from {template} at {at}; {then}"))
+    out.result(&alarm, &format!("{of} starts from {template} at {at}; {then}"))
 }
 
-pub(crate) async fn show(
-    client: &Client,
-    KeyArgs { name, namespace }: &KeyArgs,
-    out: &Out,
-) -> Result<(), CliError> {
-    let alarm = client.key_status(name, namespace).await?.alarm;
+pub(crate) async fn show(client: &Client, of: &KeyArgs, out: &Out) -> Result<(), CliError> {
+    let alarm = client.key_status(&of.name, &of.namespace).await?.alarm;
     let text = match &alarm {
         Some(alarm) if alarm.awaits_save => format!(
             "has ended its alarm of {} for {}, which comes back if its files are lost before they are saved",
@@ -76,5 +71,5 @@ pub(crate) async fn show(
         }
         None => "has no alarm".to_owned(),
     };
-    out.result(&json!({ "alarm": alarm }), &format!("{} {text}", key(namespace, name)))
+    out.result(&json!({ "alarm": alarm }), &format!("{of} {text}"))
 }
