@@ -1,8 +1,10 @@
 //! `holdfast tokens` against a controller that answers as the test says.
 
-use crate::commands::{run, stderr, stdout};
+use crate::commands::{command, run, stderr, stdout};
 use holdfast_fake_controller::{Fake, json};
 use serde_json::{Value, json as value};
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 
 #[tokio::test]
 async fn token_commands_reach_their_paths_and_print_the_secret_alone() {
@@ -48,4 +50,18 @@ async fn the_flags_for_controllers_with_certificates_name_the_ca_of_their_api() 
     let flag = format!("  --ca {certs}/ca.pem");
     let flags = stdout(&made).lines().filter(|line| *line == flag).count();
     assert_eq!(flags, 3, "those of two controllers, and of the other programs: {made:?}");
+}
+
+#[tokio::test]
+async fn certificates_are_made_in_a_directory_whose_name_is_not_utf_8() {
+    let dir = tempfile::tempdir().unwrap();
+    let certs = dir.path().join(OsStr::from_bytes(b"caf\xe9"));
+    let args = ["certs", "10.0.0.1", "--json", "--dir"];
+    let made = command("http://127.0.0.1:1", &args).arg(&certs).output().await.unwrap();
+    assert!(made.status.success(), "{made:?}");
+    assert!(certs.join("ca.pem").is_file() && certs.join("10.0.0.1-key.pem").is_file(), "{made:?}");
+    let printed: Value = serde_json::from_str(stdout(&made)).unwrap();
+    let shown = |name: &str| format!("{}/caf\u{fffd}/{name}", dir.path().display());
+    assert_eq!(printed["ca"], shown("ca.pem"));
+    assert_eq!(printed["controllers"][0]["key"], shown("10.0.0.1-key.pem"));
 }
