@@ -91,7 +91,10 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
 
     let controllers: Vec<_> = files
         .iter()
-        .map(|(host, files)| json!({ "host": host, "certificate": files.certificate, "key": files.key }))
+        .map(|(host, Files { certificate, key })| {
+            let certificate = certificate.to_string_lossy();
+            json!({ "host": host, "certificate": certificate, "key": key.to_string_lossy() })
+        })
         .collect();
     let flags = files.iter().map(|(host, files)| {
         let certificate = files.certificate.display();
@@ -111,7 +114,10 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
         ca.certificate.display(),
         ca.key.display()
     );
-    out.result(&json!({ "ca": ca.certificate, "ca_key": ca.key, "controllers": controllers }), &text)
+    let result = json!({
+        "ca": ca.certificate.to_string_lossy(), "ca_key": ca.key.to_string_lossy(), "controllers": controllers
+    });
+    out.result(&result, &text)
 }
 
 fn exists(path: &Path) -> CliError {

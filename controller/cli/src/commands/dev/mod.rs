@@ -240,7 +240,7 @@ async fn live(
         dir: &dir.path,
         temporary: dir.temporary.is_some(),
         took_ms: elapsed_ms(begun),
-        program: std::env::args().next().unwrap_or_else(|| "holdfast".to_owned()),
+        program: std::env::args_os().next().unwrap_or_else(|| "holdfast".into()).display().to_string(),
     };
     if out.json {
         out.json(&summary.json())?

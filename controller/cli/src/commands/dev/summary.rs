@@ -18,22 +18,25 @@ pub(crate) struct Summary<'a> {
 impl Summary<'_> {
     pub(crate) fn json(&self) -> Value {
         let plan = self.plan;
-        let dir = self.dir;
+        let dir = self.dir.to_string_lossy();
         let pids = |from: usize| self.children.iter().skip(from).map(|running| running.pid);
         let controllers: Vec<Value> = plan
             .controllers
             .iter()
             .zip(pids(0))
-            .map(|(c, pid)| json!({ "id": c.id, "url": c.url, "pid": pid, "log": c.process.log }))
+            .map(|(c, pid)| {
+                json!({ "id": c.id, "url": c.url, "pid": pid, "log": c.process.log.to_string_lossy() })
+            })
             .collect();
         let drones: Vec<Value> = plan
             .drones
             .iter()
             .zip(pids(plan.controllers.len()))
-            .map(|(d, pid)| json!({ "name": d.name, "pid": pid, "log": d.process.log }))
+            .map(|(d, pid)| json!({ "name": d.name, "pid": pid, "log": d.process.log.to_string_lossy() }))
             .collect();
         let pid = self.children.last().map(|running| running.pid);
-        let proxy = json!({ "url": plan.proxy.url, "pid": pid, "log": plan.proxy.process.log });
+        let proxy =
+            json!({ "url": plan.proxy.url, "pid": pid, "log": plan.proxy.process.log.to_string_lossy() });
         json!({
             "cluster": plan.cluster, "data_dir": dir, "controllers": controllers, "drones": drones, "proxy": proxy,
             "files_store": plan.store_url

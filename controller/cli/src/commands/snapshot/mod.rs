@@ -248,7 +248,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         }
     }
     let text = saved(file.display(), &summary);
-    out.result(&json!({ "file": file, "backup": summary }), &text)
+    out.result(&json!({ "file": file.to_string_lossy(), "backup": summary }), &text)
 }
 
 /// Saves a verified backup in a private file, which is removed when it is dropped.
