@@ -5,6 +5,7 @@ use super::log_tail::LogEnd;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
+use crate::common::local_files::persist;
 use crate::common::{CliError, ask_number, sibling_program};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
@@ -67,7 +68,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     }
     let is_fetched = |file: &Path| fetched.iter().any(|it| it.path() == file);
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
-    // Try files with unreadable headers first, so that a warning is printed: one may have been the newest.
+    // Sort newest first. Put unreadable files before all, so that each is warned of: it may be the newest.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
     let mut states: Vec<ChosenState> = Vec::new();
     for file in files {
@@ -155,8 +156,8 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// Asks the operator to confirm a state whose cluster was itself restored, since a practice restore looks
-/// just like a real one. `store` holds the state of the original cluster, and is `None` if that is local.
+/// Asks the operator to confirm `chosen`, the state of a cluster that was restored from `parent`, since that
+/// restore may have been only practice. `store` has the backup of `parent`; `None` means a local file.
 fn confirm_branch(
     here: &ThisMachine,
     chosen: &ChosenState,
@@ -219,9 +220,7 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
 /// Persists an exported state as one of the backups in `dir`.
 fn keep(partial: NamedTempFile, dir: &Path) -> io::Result<()> {
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
-    partial.as_file().sync_all()?;
-    partial.persist(dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))?;
-    File::open(dir)?.sync_all()
+    persist(partial, &dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))
 }
 
 fn is_exported(file: &Path) -> bool {
