@@ -30,7 +30,7 @@ pub struct CreateAccessToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub expires_in_ms: Option<u64>,
-    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
+    /// Limits a `connect` token to these templates: it can start, terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,
@@ -54,7 +54,7 @@ impl CreateAccessToken {
         AccessGrant { role: self.role, drone: self.drone.clone(), namespace: self.namespace.clone() }
     }
 
-    /// Validates every field except `templates`, which only some controllers can enforce.
+    /// Validates every field except `templates`. The controller checks that one, as it needs `--auth tokens`.
     pub fn check(&self) -> Result<(), FieldError> {
         if self.name.is_empty() {
             return Err(FieldError::new("name", "must not be empty"));
@@ -73,7 +73,7 @@ impl CreateAccessToken {
 pub struct AccessTokenInfo {
     /// The token's name.
     pub name: String,
-    /// The role that the token grants.
+    /// The token's role, and the drone or namespace that the token is restricted to.
     #[serde(flatten)]
     pub grant: AccessGrant,
     /// When the token was created, in milliseconds of cluster time.
@@ -81,7 +81,7 @@ pub struct AccessTokenInfo {
     /// Remaining lifetime in milliseconds; absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
-    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
+    /// Limits a `connect` token to these templates: it can start, terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,
@@ -120,7 +120,7 @@ pub struct AccessInfo {
     #[serde(flatten)]
     #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,
-    /// A `connect` token can connect only with these templates, and terminate and read only their backends.
+    /// Limits a `connect` token to these templates: it can start, terminate and read only their backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,

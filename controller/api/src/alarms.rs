@@ -143,7 +143,7 @@ pub struct AlarmInfo {
     pub awaits_save: bool,
 }
 
-/// A drone's alarm request on behalf of a backend. It is idempotent, and is dropped with its session.
+/// A drone's idempotent alarm request for a backend. It gets no reply if the drone's connection ends first.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct AlarmQuery {
     /// The id of the requesting backend.

@@ -16,7 +16,7 @@ use std::ffi::CStr;
 
 /// The content type of a bulk-encoded body.
 pub const MEDIA_TYPE: &str = "application/vnd.holdfast.bulk";
-/// Maximum payload size. It leaves room in the body for the JSON, which may hold a chunk of `stderr`.
+/// Maximum payload size. It leaves room in an HTTP body for the message's JSON, which may include `stderr`.
 pub const PAYLOAD_BYTES_MAX: usize = BODY_BYTES_MAX - 2 * CHUNK_BYTES_MAX;
 
 /// A message that may have a payload.

@@ -143,7 +143,8 @@ pub struct CertificateInfo {
     pub dns_problem: Option<String>,
 }
 
-/// One page of GET `/ctrl/certificates`, possibly empty even if more follow, or what a POST installed.
+/// One page of GET `/ctrl/certificates`, or the certificates that a POST has installed. A page can be empty
+/// even if more follow.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CertificatePage {

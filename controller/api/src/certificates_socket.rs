@@ -12,12 +12,12 @@ use serde::{Deserialize, Serialize};
 pub struct CertificateUpdate {
     /// Replaces the proxy's ACME challenges. `None` while the cluster orders no certificates.
     pub acme: Option<AcmeChallenges>,
-    /// Starts a full listing and invalidates the proxy's cursor. At the next `cursor`, the proxy drops every
-    /// name that the listing did not include.
+    /// Whether this update begins a full list of all names, which invalidates the proxy's cursor. Once an
+    /// update has a `cursor` again, the list is complete, and the proxy drops every name not in it.
     pub restarts: bool,
     /// The changed names. Each entry replaces the proxy's certificates for that name.
     pub names: Vec<NamedCertificates>,
-    /// Set once the proxy is up to date. A later session presents it to receive only the changes.
+    /// Set once the proxy has all updates. The proxy sends it on reconnecting, to get only later changes.
     pub cursor: Option<String>,
 }
 
@@ -36,7 +36,7 @@ pub struct AcmeChallenges {
 pub struct ChallengeZone {
     /// The domain, in lower case and without a trailing dot.
     pub domain: String,
-    /// The TXT values to serve: that of the pending certificate order, and any set by one of Plane's proxies.
+    /// The TXT values to serve: the cluster's pending challenge, and any that a Plane proxy has published.
     pub txt: Vec<String>,
 }
 

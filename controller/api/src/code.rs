@@ -24,7 +24,7 @@ pub const LISTED_OBJECTS_MAX: usize = 4096;
 /// How long a drone waits for a download before it responds with [`CodeReply::Fetching`].
 pub const FETCH_WAIT: Duration = Duration::from_secs(2);
 
-/// Reads a template's `code`: the id of a save, `null` or `false`.
+/// Deserialises a template's `code` field: the id of uploaded code, or `null` or `false` for no code.
 pub(crate) fn read_id<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SaveId>, D::Error> {
     let expected = "code must be null, or an id from `holdfast templates show`; `--code DIR` uploads code";
     match Value::deserialize(from)? {
@@ -42,8 +42,8 @@ pub struct CodeUpload {
     /// The save of the template's last uploaded code, which is the parent of the new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
-    /// Whether the new save may refer to the objects of `head`, and a template may name `head` if nothing has
-    /// changed. Otherwise everything must be uploaded.
+    /// Whether the previous upload, `head`, can be reused: the new save may share its objects, and unchanged
+    /// code may keep its id. If false, everything must be uploaded.
     pub reuses: bool,
 }
 
@@ -65,7 +65,8 @@ pub struct CodeFetch {
     pub failed: BTreeMap<String, String>,
 }
 
-/// A controller's request to a drone that announces `mounts_code`. It is encoded with [`crate::bulk`].
+/// A controller's request to a drone about a template's code, in the [`crate::bulk`] encoding. Sent only to
+/// drones that announce the `mounts_code` capability.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CodeJob {
     /// Downloads this version, unless it is cached or in progress. The download continues after the reply.

@@ -13,7 +13,8 @@ pub const PROBE: &str = "probe_as_visitor";
 const SAVE: &str = "files.save";
 const HOME: &str = "files.home";
 
-/// Returns whether the key's directory is `HOME` by default. A container image may need its own home.
+/// Returns whether `HOME` defaults to the key's directory. It does not for containers, whose image may need
+/// its own home directory.
 fn is_home_by_default(executable: &Value) -> bool {
     executable.get("command").is_some() && executable["env"].get("HOME").is_none()
 }

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 /// Maximum number of failures per [`DeliveryStep`] in a proxy's report.
 pub const FAILURES_PER_STEP_MAX: usize = 64;
-/// Bytes that a proxy echoes off a drone's test port. They span several packets, to detect a wrong MTU.
+/// The bytes that a proxy sends to a drone's test port and reads back. Several packets reveal a wrong MTU.
 pub const TEST_PORT_BYTES: usize = 16 * 1024;
 
 /// The steps by which a proxy delivers a request, in order.
@@ -27,7 +27,8 @@ pub enum DeliveryStep {
 pub struct DeliveryFailure {
     /// The step that failed.
     pub step: DeliveryStep,
-    /// The last backend's id, or the last failed [lookup](crate::key_url::Question). It may hold a token.
+    /// The id of the backend that last failed or, for the `Route` step, the text of the last failed
+    /// [lookup](crate::key_url::Question), which may contain a secret token.
     pub target: String,
     /// The last cause, in human-readable form.
     pub cause: String,

@@ -24,15 +24,15 @@ pub const CLOSE_NAME_TAKEN: u16 = 4409;
 pub const CLOSE_DECLARED_LOST: u16 = 4410;
 /// Close code for a frame that is not a message.
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
-/// Close code of a controller that is shutting down or cannot reach a leader. The drone tries another.
+/// Close code that tells a drone to try another controller: this one is shutting down or reaches no leader.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
 /// Maximum number of states in [`BackendReport::earlier`]: `loading`, `starting` and `waiting`.
 pub const EARLIER_STATES_MAX: usize = 3;
 /// The port on which a backend listens inside its container.
 pub const CONTAINER_PORT: u16 = 8080;
-/// The label of a drone with a `--mount-base`. Drones that share the storage have the same value.
+/// The drone label that identifies the storage behind `--mount-base`. It is equal on drones that share it.
 pub const MOUNT_BASE_LABEL: &str = "holdfast.mount-base";
-/// Prefix of the [`MOUNT_BASE_LABEL`] value if the drone could not identify the storage. The reason follows.
+/// Starts the value of [`MOUNT_BASE_LABEL`], before an error text, if a drone cannot identify its storage.
 pub const MOUNT_BASE_UNKNOWN: &str = "unknown: ";
 
 /// The version of a program, as sent in its handshake.
@@ -120,7 +120,7 @@ pub struct ControllerHandshake {
     /// Extension: the controller supports [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
-    /// Extension: the controller supports file messages. A drone announces them by `files` in its condition.
+    /// Extension: the controller supports [`crate::files_socket`]. A drone says so in `condition.files`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
     /// Extension: the controller supports [`FilesQuery::Commit`].
@@ -166,8 +166,8 @@ pub enum MessageFromDrone {
     },
     /// A backend's [`crate::http::BackendMetrics`]. The session's controller keeps only the latest.
     BackendMetrics(Value),
-    /// Extension: this drone is shutting down and takes no new backends, though its successor under the same
-    /// name will. Repeated until [`MessageToDrone::AckDraining`].
+    /// Extension: this drone process is shutting down and takes no new backends. The next process with the
+    /// same name will take them again. Repeated until [`MessageToDrone::AckDraining`].
     Draining {},
     /// Extension: reports which backends have open connections, and how long the others have been idle.
     /// Repeated until [`MessageToDrone::AckActivity`]. A fresh session first reports all backends.
@@ -186,7 +186,7 @@ pub enum MessageFromDrone {
     AlarmQuery(Numbered<AlarmQuery>),
     /// Extension: the response to [`MessageToDrone::Exec`].
     ExecReply(Numbered<ExecResult>),
-    /// Extension: the response to [`MessageToDrone::ProbeControllers`], which also covers earlier probes.
+    /// Extension: the response to a [`MessageToDrone::ProbeControllers`], and to all earlier ones.
     Reach(Numbered<Vec<UrlProbe>>),
     /// Extension: the response to [`MessageToDrone::OpenTestPort`].
     TestPort(Numbered<Result<SocketAddr, String>>),
@@ -255,7 +255,7 @@ pub struct BackendReport {
     /// The preceding states, oldest first: at most [`EARLIER_STATES_MAX`], all before `ready`.
     #[serde(default)]
     pub earlier: Vec<BackendState>,
-    /// Milliseconds for which the drone delayed the oldest state. If nonzero, the controller commits at once.
+    /// Milliseconds for which the drone delayed this report. If nonzero, the controller adds no more delay.
     #[serde(default)]
     pub held_ms: u64,
 }
@@ -327,7 +327,7 @@ pub struct ReadLogs {
     pub tail: usize,
     /// Whether to keep streaming new lines until the backend terminates.
     pub follow: bool,
-    /// Another source to read instead of a backend's output. `backend` is then empty.
+    /// Text to read instead of a running backend's output, such as an archive. If set, `backend` is empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<Box<TextSource>>,
 }
@@ -365,7 +365,7 @@ pub enum MessageToDrone {
     Action(ActionMessage),
     /// The event is recorded durably.
     AckEvent {
-        /// Number of the [`BackendEvent`].
+        /// The `event_id` of the [`BackendEvent`] that is acknowledged.
         event_id: i64,
     },
     /// Answer to [`MessageFromDrone::RenewKey`].
@@ -376,7 +376,7 @@ pub enum MessageToDrone {
     AckDraining {},
     /// Extension: the activity is durably recorded, or none of its backends has an idle limit.
     AckActivity {
-        /// Number of the [`BackendActivity`].
+        /// The `activity_id` of the [`BackendActivity`] that is acknowledged.
         activity_id: i64,
         /// Idle backends with an idle limit. The drone rechecks each after `in_ms` and reports it again if it
         /// is still idle. Only such a report can terminate a backend as idle.
@@ -407,7 +407,7 @@ pub enum MessageToDrone {
     ClusterAddresses(ClusterAddresses),
     /// Extension: asks the drone to listen on a backend port for a minute, so proxies can test connectivity.
     OpenTestPort {
-        /// Repeated in [`MessageFromDrone::TestPort`].
+        /// The request's id, which the drone repeats in [`MessageFromDrone::TestPort`].
         id: u64,
     },
     /// Extension: a job on a template's code, answered by [`MessageFromDrone::CodeJobDone`].
@@ -476,7 +476,8 @@ pub enum Action {
         key: AcquiredKey,
         /// The connection token shared by all users of the backend, if it has one.
         static_token: Option<String>,
-        /// Extension: the run of the drone's process whose clock the deadlines use. Any other run refuses.
+        /// Extension: the id of the drone process whose clock the key's deadlines are on. After a restart the
+        /// drone has another id, and refuses the spawn.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         incarnation: Option<String>,
     },

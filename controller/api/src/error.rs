@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The `code` of a rejection because a key's files are unavailable. [`ApiErrorKind`] cannot gain variants, so
-/// the Rust client falls back to the `kind`, [`ApiErrorKind::NoDroneAvailable`].
+/// The error `code` for a key whose files are unavailable. It is not a variant, since adding one to
+/// [`ApiErrorKind`] would break callers. The Rust client reports [`ApiErrorKind::NoDroneAvailable`] instead.
 pub const FILES_UNAVAILABLE: &str = "FilesUnavailable";
 
 /// The machine-readable reason why a request was rejected: `code` in JSON.

@@ -172,7 +172,7 @@ pub struct ExecInputTaken {
     pub offset: u64,
     /// Whether the command has stopped accepting input.
     pub closed: bool,
-    /// The recommended size of the next `data`, in bytes. Present if it may be sent as raw bytes.
+    /// The recommended size of the next input, in bytes. Present only if input may be sent without base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bulk_bytes: Option<usize>,
 }
@@ -231,7 +231,7 @@ pub struct ExecQuery {
     /// Whether the drone may use the [`crate::bulk`] encoding for its response, and offer it for input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bulk: bool,
-    /// The caller's access token, for the controller that the drone is connected to. The drone never gets it.
+    /// Identifies the caller's access token to the drone's controller. It is not passed on to the drone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub caller: Option<ExecCaller>,
 }

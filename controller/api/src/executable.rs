@@ -35,13 +35,13 @@ pub struct ProcessExecutable {
     #[serde(default)]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
-    /// The working directory. Defaults to the first that the backend has of: the key's files, `mount`, the
-    /// template's code, and the backend's own directory.
+    /// The working directory. Defaults to the first of these that the backend has: the key's files, `mount`,
+    /// the template's code, the backend's own directory.
     #[serde(default)]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
-    /// `USER` or `USER:GROUP` to run as, by name or numeric id on the drone's machine; the drone's user if absent. A drone with
-    /// `--backend-user` uses that user, and rejects any other.
+    /// `USER` or `USER:GROUP` to run as, by name or numeric id on the drone's machine. Defaults to the
+    /// drone's own user. A drone with `--backend-user` defaults to that user instead, and rejects any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
@@ -102,7 +102,7 @@ pub struct DockerExecutable {
     /// only if the image's command is `sleep` or `tail -f /dev/null`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
-    /// Not supported. If a stored template has it, a drone with `--backend-user` refuses the backend.
+    /// Unsupported for containers. A drone with `--backend-user` refuses a stored template that sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(ignore, value_type = Object)]
     pub user: Option<Value>,
@@ -185,7 +185,7 @@ impl ProcessExecutable {
     }
 }
 
-/// Checks the JSON of [`ProcessLimits`], so that the error names the limit.
+/// Validates the raw JSON of [`ProcessLimits`] before serde does, so that an error names the invalid limit.
 fn check_limits(limits: &Value) -> Result<(), FieldError> {
     if !limits.is_object() && !limits.is_null() {
         return Err(FieldError::new(LIMITS, "must be an object"));

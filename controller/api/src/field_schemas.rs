@@ -1,4 +1,4 @@
-//! The part of [`crate::schemas`] that refers to no other type of this crate.
+//! OpenAPI schemas of fields that need no other type of this crate. [`crate::schemas`] re-exports them.
 
 use crate::limits::{
     ACCESS_TOKEN_NAME_BYTES_MAX, CPU_PERCENT, DRAIN_DEADLINE_MS_MAX, EXEC_STRING_BYTES_MAX,
@@ -80,7 +80,7 @@ fn formatted(format: KnownFormat) -> ObjectBuilder {
     of_type(Type::String).format(Some(SchemaFormat::KnownFormat(format)))
 }
 
-/// Marks a string schema as secret. Only administrators see the values of a template object that has one.
+/// Marks a string schema as secret, so that templates show such values only to administrators.
 fn secret(string: ObjectBuilder) -> ObjectBuilder {
     string.format(Some(SchemaFormat::KnownFormat(KnownFormat::Password)))
 }

@@ -29,7 +29,7 @@ pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesCon
                 Err(D::Error::custom(format!("files has no field {name:?}, only {CONFIG_FIELDS:?}")))
             }
             None => {
-                // Fill in the request defaults, since `FilesConfig` would apply those for old stored data.
+                // Fill in the defaults for requests. The serde defaults of `FilesConfig` are for old records.
                 fields.entry("save").or_insert(json!(SaveMode::default()));
                 fields.entry("home").or_insert(Value::Null);
                 FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom)
@@ -127,7 +127,7 @@ pub struct FilesVersion {
     /// The template version; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// Whether the version may have served from these files. False if it failed or is still starting.
+    /// Whether a backend of this version may have served requests. False if it failed or is still starting.
     pub served: bool,
 }
 
@@ -188,7 +188,7 @@ pub struct FilesRequest {
     /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For `restore` and `import`: first terminate the key's backend, and delay starts until its final save.
+    /// For `restore` and `import`: first terminate the key's backend, and hold off new ones until it saves.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
     /// For `save`, by an administrator: assigns the files to this template. With `""`, whichever template
@@ -263,7 +263,7 @@ pub struct FilesImport {
     /// The last save that the cluster knows of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub head: Option<Save>,
-    /// Whether `head` is known to be the last save. If not, a newer one in the store is the import's parent.
+    /// Whether `head` is known to be the last save. If not, the importer checks the store for a newer one.
     pub is_checked: bool,
 }
 

@@ -50,10 +50,10 @@ pub struct CopyStatus {
     /// The number of damaged objects repaired since the controller started.
     #[serde(default)]
     pub repaired_objects: u64,
-    /// Why this copy of the store accepts no saves. If its controller does not respond, all numbers are 0.
+    /// Why this copy of the store accepts no saves. If its controller is unreachable, the counters are all 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// A human-readable remark about a controller's copy of the store that works nonetheless.
+    /// A human-readable remark about this copy of the store. Unlike a `problem`, it does not prevent saves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
 }

@@ -44,7 +44,7 @@ pub enum FilesQuery {
     /// Writes a save to the built-in store and commits it. The controller must have announced `small_saves`.
     /// After [`Verdict::Wait`] the drone must upload the save itself and commit it with [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// Asks for some keys with unsaved or damaged files at this drone, whose writer has lost the key.
+    /// Asks for some keys with unsaved or damaged files on this drone, whose backends no longer hold them.
     Unsaved {},
     /// Asks for some of the store's keys whose old saves are due for garbage collection.
     Collections {},
@@ -53,7 +53,7 @@ pub enum FilesQuery {
         /// The store's epoch, which counts the clusters that have owned it.
         epoch: u64,
     },
-    /// Reports that the drone has registered all its unsaved files from before the store's current epoch.
+    /// Reports that the drone has told the controllers of all unsaved files that it wrote before `epoch`.
     Listed {
         /// The store's current epoch.
         epoch: u64,
@@ -90,7 +90,8 @@ pub struct FilesReply {
     pub is_owner: bool,
     /// Whether the controllers are waiting for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
-    /// Whether all drones have sent [`FilesQuery::Listed`]. Until then a key's last drone may add a save.
+    /// Whether the wait for all drones' [`FilesQuery::Listed`] is over, because they sent it or time ran out.
+    /// Until then, a key's previous drone may still have newer files than the store.
     pub is_settled: bool,
     /// The cluster's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,

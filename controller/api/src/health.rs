@@ -84,7 +84,7 @@ pub enum FindingKind {
     VisitsFailing,
     DroneUnreachable,
     KeyVisitsFailing,
-    // Findings about the certificates that proxies serve. The last two only inform.
+    // Findings about proxies' certificates. `CertificateWarning` and `Certificates` only inform.
     CertificateFailing,
     ProxiesDiffer,
     ProxyProblem,
@@ -101,7 +101,7 @@ pub enum FindingKind {
     VersionFailing,
     // This kind makes the cluster unhealthy.
     ControllerClockWrong,
-    // Findings about the controllers' disk writes. Only the first makes the cluster unhealthy.
+    // Findings about writes and the format level. Only `WritesFailing` makes the cluster unhealthy.
     WritesFailing,
     WritesPaused,
     MemberDisk,

@@ -28,7 +28,7 @@ pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, 
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
 /// Response header sent with [`LEADER_HEADER`]: a number that grows when a member joins, leaves or moves.
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
-/// Header with a cluster's id. A response names its cluster, and a request that names another gets 421.
+/// Header with the cluster's id in responses. A request whose header names another cluster gets status 421.
 pub const CLUSTER_HEADER: &str = "x-holdfast-cluster";
 /// Header of a 421 response: the comma-separated ids of the clusters that this one was restored from.
 pub const RESTORED_FROM_HEADER: &str = "x-holdfast-restored-from";
@@ -168,11 +168,11 @@ impl DrainRequest {
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`. The body may be absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostRequest {
-    /// The dead run of the drone's process, as `/ctrl/drones` shows it; the current one if absent. A request
-    /// that specifies it is safe to retry: it never affects a drone started since then.
+    /// The id of the drone process to declare dead, as `/ctrl/drones` shows it; by default the current one. A
+    /// request with this id is safe to retry, since it never affects a drone that was started later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Lets Plane's drones, which report no `incarnation`, use the lost drone's name again.
+    /// Undoes the declaration, so that a Plane drone, which reports no `incarnation`, may use the name again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
@@ -233,8 +233,8 @@ pub struct KeyInfo {
     pub token: u64,
     /// Whether the lease may be renewed.
     pub allow_renew: bool,
-    /// Whether the program releases the key by itself once its work has ended, as `holdfast run` and `hold` do. To
-    /// take such a key away, stop it.
+    /// Whether the holding program releases the key by itself once its work has ended, as `holdfast run` and
+    /// the clients' `hold` do. To take such a key away, use POST `/ctrl/key/stop`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub managed: bool,
     /// Whether the program was told to stop, and has not released the key yet.
@@ -266,8 +266,8 @@ pub struct KeyInfo {
 pub struct KeyPage {
     /// The keys on this page.
     pub keys: Vec<KeyInfo>,
-    /// The page reflects the state at exactly this log index. A watch from the index of the first page misses nothing; for keys
-    /// on a later page, it repeats the events from before that page was read.
+    /// The log index whose state this page shows. A watch from the first page's index misses no event, but
+    /// may repeat events that later pages already reflect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
     /// Pass as `cursor` for the next page; absent on the last page.
@@ -342,8 +342,8 @@ pub struct BackendInfo {
     /// Why the backend was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Resource usage as last reported by its drone. Returned by the controller that the drone is connected to, and by any other
-    /// if `prefix` is the full backend id.
+    /// The backend's resource usage, as its drone last reported it. Only the drone's own controller includes
+    /// it in listings, unless the request's `prefix` is the full backend id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<BackendMetrics>,
     /// The template that the backend was started from.

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Longest name of a key's variable, in bytes.
 const VARIABLE_BYTES_MAX: usize = 128;
 /// Longest name in the DNS.
 const HOST_BYTES_MAX: usize = 253;
@@ -39,7 +38,7 @@ pub fn is_host_name(host: &str) -> bool {
 }
 
 /// Returns whether `host` is `cluster` or a subdomain of it, where `/TOKEN/` URLs work. Neither has a port.
-/// Under `localhost` only one level counts, which leaves keys some names that need no DNS.
+/// Names two or more levels below `localhost` are excluded, so that keys can use them without DNS.
 pub fn belongs_to_cluster(host: &str, cluster: &str) -> bool {
     let Some(before) = host.strip_suffix(cluster) else { return false };
     before.is_empty()

@@ -50,15 +50,15 @@ pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldErr
     ))
 }
 
-/// Returns whether `host` is a key URL's host at a proxy of `cluster`. Only its shape is checked, so a
-/// `/TOKEN/` URL never works at a key's origin, whichever templates the proxy knows.
+/// Returns whether `host` has the shape of a key URL's host, at a proxy of `cluster`. It ignores the known
+/// templates, so that the proxy refuses `/TOKEN/` URLs at every host that could be a key's.
 pub fn is_key_host(host: &str, cluster: &str) -> bool {
     let Some((label, domain)) = host.split_once('.') else { return false };
     is_label(label) && ![host_name(host), host_name(domain)].contains(&host_name(cluster))
 }
 
-/// A proxy's query about a key URL token. Its text replaces the token in a
-/// [`crate::proxy::RouteInfoRequest`], and is recognised by its slashes, which a path token cannot contain.
+/// A proxy's query about a key URL token. It is sent as `VERB/HOST/TOKEN` in the `token` field of a
+/// [`crate::proxy::RouteInfoRequest`]. The slashes tell it apart from a connection token, which has none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question<'a> {
     /// The kind of lookup.

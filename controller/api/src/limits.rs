@@ -21,14 +21,15 @@ pub const USER_BYTES_MAX: usize = 256;
 pub const HOLDER_BYTES_MAX: usize = 256;
 /// Longest wait of a connect request, in milliseconds; a longer `wait_ms` is capped to it.
 pub const WAIT_MS_MAX: u64 = 120_000;
-/// Longest wait of one attempt by a client that reports its elapsed wait, in milliseconds. It is well below
-/// the default timeouts of nginx and HAProxy.
+/// Longest wait for a key within one HTTP request, in milliseconds, if the client splits its wait over
+/// several requests. It is well below the default timeouts of nginx and HAProxy.
 pub const WAIT_SLICE_MS: u64 = 20_000;
 /// The default `wait_ms` of a connect request. It outlasts the default grace period of a backend.
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Maximum number of keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
-/// Maximum locks in one renewal request. They are hashed into 16 pages of 256 slots, and no page may fill up.
+/// Maximum number of locks in one renewal request. The controller hashes them into 16 pages of 256 slots, and
+/// this limit keeps every page from filling up.
 pub const ROUND_LOCKS_MAX: usize = 3000;
 /// Longest id of a set of locks that are renewed together, in bytes.
 pub const ROUND_ID_BYTES_MAX: usize = 128;

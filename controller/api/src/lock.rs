@@ -59,7 +59,8 @@ impl AcquireLock {
     }
 }
 
-/// A key and the token that holds it, as in POST `/ctrl/key/renew`. Each request is checked against the token; responses are never replayed.
+/// A key and the fencing token that holds it: the body of POST `/ctrl/key/renew`. Each renewal checks the
+/// token anew, and never replays an earlier response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeldLock {
     /// Name of the key.

@@ -14,8 +14,8 @@ use utoipa::ToSchema;
 pub const API_PORT: u16 = 7101;
 /// Port for Raft replication on a controller's machine.
 pub const PEER_PORT: u16 = 7201;
-/// The default domain of a cluster; no public name ends in `.internal`. Every version treats it as an
-/// ordinary domain, so `holdfast machines set-domain` can replace it without a restart.
+/// The domain of a cluster that was given none; no public name ends in `.internal`. All releases treat it as
+/// an ordinary domain, so `holdfast machines set-domain` can replace it without a restart.
 pub const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
 /// How long a join token can be valid, in milliseconds: up to a year.
 pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 * 1000;
@@ -25,8 +25,8 @@ pub const JOIN_TOKEN_CONTROLLERS: RangeInclusive<u32> = 1..=8;
 pub const SEED_LENGTH: usize = 64;
 /// Maximum number of a joining machine's ports that one [`JoinCheck`] probes.
 pub const PROBED_PORTS_MAX: usize = 4;
-/// The schema version of [`SharedSettings`], raised with each new field. An older program drops such a field,
-/// so a machine fetches the settings again after an upgrade.
+/// The schema version of [`SharedSettings`], raised with each new field. A machine fetches the settings again
+/// when an upgrade raises this, since the older program dropped the fields that it did not know.
 pub const SETTINGS_LEVEL: u32 = 1;
 
 /// POST `/ctrl/join-tokens`.
@@ -170,7 +170,8 @@ pub struct ReportReceipt {
     pub settings: SettingsVersion,
     /// When the next report is due, in milliseconds.
     pub next_in_ms: u64,
-    /// The longest ttl of a key, in milliseconds. A restore must wait that long, even from an older backup.
+    /// The longest ttl of a key, in milliseconds. A controller's machine records it, since a restore must
+    /// wait this long before it grants keys, even if the backup has a lower value.
     pub max_ttl_ms: u64,
 }
 
@@ -406,7 +407,7 @@ pub struct Joined {
     /// Certificates of the API's CAs, in PEM. The first one signs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api_ca: Option<String>,
-    /// The CAs with their private keys, for a controller only. It signs certificates and admits machines.
+    /// The CAs with their private keys. Sent only to controllers, which sign certificates and admit machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cas: Option<ClusterCas>,
 }

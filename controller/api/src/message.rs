@@ -33,8 +33,8 @@ pub fn without_string(error: &serde_json::Error) -> String {
     }
 }
 
-/// Redacts a command's arguments to `null`. The program is cut at a space or `=`, since users often put a
-/// whole command line or an assignment there by mistake.
+/// Replaces a command's arguments with `null`, to hide secrets. Also cuts the program's name at a space or
+/// `=`, since users often put a whole command line or an assignment there by mistake.
 pub fn hide_arguments(command: &mut Value) {
     let first = command.get(0).and_then(Value::as_str);
     let program = first.and_then(|first| first.split(|c: char| c.is_whitespace() || c == '=').next());

@@ -1,4 +1,4 @@
-//! Text that controllers read from drones: archived output, last probes, and the files that slow saves down.
+//! Diagnostics that controllers read from drones: archived output, health probe results, slow-to-save files.
 
 use holdfast_types::KeyConfig;
 pub use holdfast_types::run_options::Provenance;

@@ -64,7 +64,7 @@ pub enum MessageFromProxy {
     /// Extension: the token holders with open connections or cached routes. Sent every few seconds if the
     /// controller announced `closes`. It responds with [`MessageToProxy::Close`] if any were revoked.
     InUse(Vec<TokenHolder>),
-    /// Extension: the response to [`MessageToProxy::ProbeControllers`], which also covers earlier probes.
+    /// Extension: the response to a [`MessageToProxy::ProbeControllers`], and to all earlier ones.
     Reach(Numbered<Vec<UrlProbe>>),
     /// Extension: replaces [`ProxyHandshake::interfaces`].
     Interfaces(BTreeSet<IpAddr>),
@@ -72,11 +72,11 @@ pub enum MessageFromProxy {
     Undelivered(Vec<DeliveryFailure>),
     /// Extension: the error, if any, for each address of [`MessageToProxy::TryTestPorts`].
     TestPortsTried(Numbered<Vec<Option<String>>>),
-    /// Extension: the response to each [`MessageToProxy::Certificates`]. Later also sent on a change.
+    /// Extension: the response to each [`MessageToProxy::Certificates`]. Also sent when the report changes.
     Certificates(CertificateReport),
 }
 
-/// Records to whom and when a token was issued, so that revocation can be checked without the token.
+/// Describes a connection or key URL token without its secret, so that controllers can check for revocation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TokenHolder {
     /// The backend that the token leads to.
@@ -84,7 +84,7 @@ pub struct TokenHolder {
     /// The user to whom the token was issued.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Identifies the access token with which this token was requested.
+    /// Identifies the API access token with which this connection or key URL token was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// The log index at which the token was issued.
@@ -166,7 +166,7 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
-    /// Extension: why a [`crate::key_url::Question`] is pending. Resent on a change or a repeated question.
+    /// Extension: why a key URL lookup has no route yet. Resent if that changes or the proxy asks again.
     KeyWaits {
         /// The text of the pending [`crate::key_url::Question`].
         token: String,
@@ -213,7 +213,7 @@ pub struct RouteInfo {
     pub backend_id: String,
     /// The address that the backend listens on.
     pub address: SocketAddr,
-    /// The secret of this token; empty for a static token.
+    /// The connection token's secret, sent to the backend in `x-verified-secret`. Empty for a static token.
     pub secret_token: String,
     /// The cluster, whose name is also the domain of its proxies.
     pub cluster: String,
@@ -223,10 +223,10 @@ pub struct RouteInfo {
     pub user_data: Option<Value>,
     /// If set, the token is valid only below this subdomain of the cluster.
     pub subdomain: Option<String>,
-    /// Extension: the ttl of the backend's key, in milliseconds. Defaults to the expiry in the handshake.
+    /// Extension: the ttl of the backend's key, in milliseconds; by default the cluster's lease expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Extension: whether a route without `subdomain` is refused on subdomains, which other tenants may own.
+    /// Extension: if true, a route without `subdomain` is refused on subdomains, which others may own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
     /// Extension: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
@@ -246,7 +246,7 @@ pub struct RouteInfo {
     /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes the backend's cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
-    /// Extension: the value for [`MessageFromProxy::InUse`]. Absent for a static token, which is irrevocable.
+    /// Extension: identifies the token in [`MessageFromProxy::InUse`]. Static tokens, never revoked, lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }

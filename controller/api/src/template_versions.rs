@@ -108,11 +108,11 @@ pub struct TemplateVersionInfo {
     /// Whether the version became current without a trial, and no backend has run it successfully yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unproven: bool,
-    /// Why the version failed, or why its first start failed while none has succeeded. Absent if the token is
-    /// restricted to one namespace.
+    /// Why the version failed or, until a start succeeds, why its first start failed. Absent if the caller's
+    /// access token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// The backend whose failure is the `cause`. Absent if the token is restricted to one namespace.
+    /// The backend whose failure is the `cause`. Hidden from callers that are restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// The configuration. Only administrators see the values of `env`, `credentials` and unknown fields.
@@ -140,10 +140,10 @@ pub enum TemplateVersionState {
 pub struct TrialInfo {
     /// The version on trial.
     pub version: u64,
-    /// The only key that may run the trial. Absent if any may, or if the token is restricted to a namespace.
+    /// The only key that may run the trial. Absent if any may, or if the caller is restricted to a namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyConfig>,
-    /// The backend that is running the trial. Absent if the token is restricted to one namespace.
+    /// The backend that is running the trial. Hidden from callers that are restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
     /// The version on trial becomes the current one once a backend has been ready for this many milliseconds.
@@ -188,7 +188,7 @@ pub struct RollbackRequest {
     /// Marks the current version as failed, for this reason. It is cut to 512 bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
-    /// Whether keys with files stay on a later version if they have already served with it.
+    /// Whether to exempt from the rollback each key with files that has served requests on a newer version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub spare_keys: bool,
 }

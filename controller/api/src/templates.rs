@@ -34,12 +34,12 @@ pub struct TemplateConfig {
     /// URLs. None may be under a key domain or a cluster's name.
     #[schema(value_type = Option<Vec<schemas::Origin>>, max_items = 32)]
     pub allowed_origins: Option<Vec<String>>,
-    /// Restricts the template to these namespaces, and lets tokens that are restricted to them start it. By
-    /// default it is available in all namespaces, but such a token may start it only if the token names it.
+    /// The only namespaces whose keys may use the template; by default all. An access token restricted to one
+    /// namespace may start the template only if this lists that namespace, or the token names the template.
     #[schema(value_type = Option<Vec<schemas::Namespace>>, min_items = 1)]
     pub namespaces: Option<Vec<String>>,
-    /// Whether a `connect` token may save, name, restore and copy the files of the keys that last ran this
-    /// template. It needs `files`.
+    /// Whether access tokens with the role `connect` may save, checkpoint, restore and copy the files of the
+    /// keys that last ran this template. Requires the `files` setting.
     pub checkpoints: Option<bool>,
     /// The per-key variables (POST `/ctrl/key/env`) that a backend receives. They override those in `env`.
     #[schema(value_type = Option<Vec<schemas::KeyVariable>>)]
@@ -135,7 +135,7 @@ pub struct TemplateInfo {
     pub name: String,
     /// The log index of the template's last write.
     pub version: u64,
-    /// The number of keys kept running with the template. Absent if the token is restricted to one namespace.
+    /// The number of keys kept running with the template. Hidden from callers restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
     /// The stored configuration, with `cluster`, any `key_domain`, and `probe_as_visitor`, `files.save` and `files.home`
@@ -251,7 +251,7 @@ pub struct RevokeKeyTokens {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Has no effect, since every revocation closes connections. A controller of 0.7 closes them only if it is `true`.
+    /// Ignored, since every revocation closes connections. Release 0.7 closes them only if this is `true`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub close_connections: bool,
 }

@@ -105,7 +105,7 @@ pub const FILES_RESUMED: &str = "files_resumed";
 pub struct FilesResumed {
     /// Always `files_resumed`.
     pub kind: String,
-    /// A watch from this position returns the events after this one.
+    /// The event's position. A watch that starts from it returns the later events.
     #[schema(value_type = schemas::Position)]
     pub id: KeyPosition,
     /// Name of the key.
@@ -128,7 +128,7 @@ pub struct FilesResumed {
 pub struct KeyEvent {
     /// The type of event.
     pub kind: KeyEventKind,
-    /// A watch from this position returns the events after this one. Absent for renewals, which are not retained.
+    /// The event's position, from which a watch can resume. Absent for renewals, which are not retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Position>)]
     pub id: Option<KeyPosition>,

@@ -65,7 +65,7 @@ pub struct ClusterInfo {
     /// The state from which this cluster was restored; absent if it was not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// The id of the restored cluster that replaces this one, while this one grants and renews no key.
+    /// The id of a cluster restored to replace this one. While it is set, no key is granted or renewed here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub superseded_by: Option<String>,
     /// Controllers of other clusters that this controller has seen in the last few seconds, after a restore.
@@ -132,8 +132,8 @@ pub struct LeaderChanges {
     pub observed_ms: u64,
     /// The leader changes, newest first. Old changes are omitted.
     pub changes: Vec<LeaderChange>,
-    /// The write pauses, newest first. From before the controller started, only the last majority outages of
-    /// over ten seconds are known.
+    /// The periods in which no write succeeded, newest first. For the time before this controller started,
+    /// only the latest outages that left the cluster without a majority for over ten seconds are listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pauses: Vec<WritePause>,
 }
@@ -209,8 +209,8 @@ pub struct NewMember {
 /// POST `/ctrl/cluster/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SetMember {
-    /// The member whose address changes. Omit it to add the process waiting at the address under the next id. If no member has
-    /// ever had the given id, that process is added under it.
+    /// The id of the member whose address changes. If the id is absent or was never used, the controller that
+    /// waits at `peer_addr` is added as a new member, under this id or else the next one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
     /// The address at which peers reach the member, `HOST:PORT`.
@@ -252,8 +252,8 @@ pub struct TransferLeader {
     pub to: Option<u64>,
 }
 
-/// State checksum, comparable between replicas at the same index. Also the body of POST `/ctrl/cluster/checksum`, with which an
-/// operator chooses the correct one.
+/// A checksum of the replicated state, comparable between replicas at the same log index. An operator sends
+/// one to POST `/ctrl/cluster/checksum` to say which state is correct when replicas disagree.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Checksum {
     /// The log index at which the checksum was taken.

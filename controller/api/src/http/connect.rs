@@ -161,7 +161,8 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Extension: the readiness check; by default that of `probe_as_visitor`, or else any HTTP response to `HEAD /`.
+    /// Extension: the readiness check. By default any HTTP response to `HEAD /` counts as ready, unless
+    /// `probe_as_visitor` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
     /// Extension: the longest time for which a dead machine blocks the key; by default the cluster's lease expiry.
