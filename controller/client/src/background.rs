@@ -32,7 +32,7 @@ pub(crate) struct LockRounds {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseClass {
     pub(crate) cluster: ClusterRef,
-    /// A lease is renewed by the runtime that acquired it, since any other may be idle or shut down.
+    /// The tokio runtime that acquired the lease. It must renew it, since another may be idle or shut down.
     pub(crate) runtime: runtime::Id,
     /// The requested ttl, which the cluster may have lowered. It is unknown after `Lease::adopt`.
     pub(crate) ttl_ms: Option<u64>,
@@ -80,7 +80,7 @@ impl Default for ReleaseRetries {
     }
 }
 
-/// Key watches that were asked to start from "now", and wait for a controller to say which position that is.
+/// Key watches without a start position, while they wait for a controller to send the current position.
 #[derive(Debug, Default)]
 pub(crate) struct StartingWatches(Mutex<Vec<Shared<oneshot::Receiver<()>>>>);
 

@@ -28,7 +28,7 @@ pub(crate) struct QueuedCall<R> {
     pub(crate) result: oneshot::Sender<R>,
 }
 
-/// A client's batch queues. Each lives only while calls use it, so finding one means calls are concurrent.
+/// A client's batch queues. A queue exists only while a call uses it, so it reveals concurrent calls.
 #[derive(Debug)]
 pub(crate) struct BatchQueues<R>(Mutex<Vec<Weak<BatchQueue<R>>>>);
 
@@ -65,15 +65,14 @@ pub(crate) struct BatchQueue<R> {
 #[derive(Debug)]
 struct QueueState<R> {
     calls: VecDeque<QueuedCall<R>>,
-    /// The number of tasks that are sending batches.
     senders: usize,
     /// Whether a sender task is about to call [`BatchQueue::take`].
     is_gathering: bool,
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns how many calls each sending task should take. Every call in progress holds a reference to the
-    /// queue, so the reference count is their number. Splitting them lets client and controller work at once.
+    /// Returns how many calls each sending task should take. Splitting the calls into batches lets the client
+    /// and the controller work in parallel. The `Arc` count is the number of calls, as each holds one.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }

@@ -91,7 +91,6 @@ impl Client {
         Self { destination: Destination::Pinned(cluster), ..self.clone() }
     }
 
-    /// Returns the cluster that a request would go to now.
     pub(crate) fn cluster(&self) -> ClusterRef {
         self.transport.cluster_of(&self.destination)
     }
@@ -101,8 +100,8 @@ impl Client {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Returns a clone that sets whether [`Self::hold`] ends the process at the hard deadline. Turn that off
-    /// only for work whose storage checks fencing tokens.
+    /// Returns a clone in which `end_process` decides whether [`Self::hold`] exits the process if work
+    /// outlasts the lock's hard deadline. Pass false only if the work's storage checks fencing tokens.
     pub fn with_end_process(&self, end_process: bool) -> Self {
         Self { ends_process: end_process, ..self.clone() }
     }
@@ -122,7 +121,8 @@ impl Client {
     /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         let mut call = match self.options.idempotency_key {
-            // Sort the fields via `Value`: an `Idempotency-Key` needs the same body, even after upgrades.
+            // Sort the fields via `Value`: a retry with an `Idempotency-Key` must send identical bytes, even
+            // from a newer version of this client.
             Some(_) => self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?,
             None => self.post(["ctrl", "connect"], request)?,
         };
@@ -135,8 +135,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // A long wait is split over several requests. A late refusal only means that this request's
-                // part of the wait ran out, so ask again. A final refusal would have come at once.
+                // Ask again if the refusal came late: a long wait is split over several requests, and only
+                // this request's share of it has run out. A final refusal would have come at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2

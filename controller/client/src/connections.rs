@@ -7,7 +7,7 @@ use holdfast_tls::ClientTls;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The factor by which each [`Patience`] level multiplies the timeouts below.
+/// The factor by which each [`Patience`] level multiplies the connect, keep-alive and TCP user timeouts.
 const FACTORS: [u32; 3] = [1, 4, 16];
 /// Timeout of a TCP connect and its TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -29,8 +29,9 @@ pub struct Execution {
 }
 
 impl Client {
-    /// Starts a command in the key's running backend, with its user, variables, files and limits. It is never
-    /// started twice, so the error may be an unknown outcome. It waits until a starting backend is ready.
+    /// Starts a command in the key's running backend, with the backend's user, variables, files and limits.
+    /// Waits if the backend is still starting. A request that may have arrived is not retried, so that the
+    /// command never runs twice; the error is then [`ClientError::OutcomeUnknown`].
     pub async fn exec(&self, request: &ExecRequest) -> Result<Execution, ClientError> {
         let call = Call {
             attempt_ms: ATTEMPT_MS,
@@ -70,7 +71,7 @@ impl Execution {
         let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
         self.client.run(&call).await.map_err(|error| match error {
             _ if error.kind() == Some(ApiErrorKind::InvalidRequest) => error,
-            // These errors imply that nothing was done, but the command has started, so remap them.
+            // Report an unknown outcome: these errors would claim that nothing ran, but the command has.
             ClientError::Unreachable { .. } | ClientError::Refused(..) => ClientError::OutcomeUnknown {
                 detail: format!("the command has started, and can no longer be reached: {error}"),
             },
@@ -107,7 +108,8 @@ impl Execution {
         Ok(bytes.is_empty())
     }
 
-    /// Closes the command's input. Fails after a failed or cancelled write, or cut input would look complete.
+    /// Closes the command's input. Fails if the last write failed or was cancelled, so that the command does
+    /// not take truncated input for complete.
     pub async fn end_input(&self) -> Result<(), ClientError> {
         if self.is_input_cut.load(Relaxed) {
             let detail = "the last write did not complete, so the input is not ended; close the command";

@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum silence that counts as lost contact. A healthy watch can be silent for 5 s.
 const SILENCE_MS_MIN: u64 = 7_000;
-/// Timeout for looking up a new holder's ttl, which watch events lack. The lookup delays yielding the holder.
+/// Timeout for fetching a new holder's ttl, which events lack. It is short, as the stream waits meanwhile.
 const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream of [`Client::watch_holder`].
@@ -138,7 +138,7 @@ impl HolderFollower {
                 return Ok(holder);
             }
         }
-        // List one row by prefix: the key itself sorts before all longer names.
+        // Fetch the key as the first row of a prefix listing, in which it sorts before all longer names.
         let namespace = Some(self.namespace.clone());
         let prefix = Some(self.name.clone());
         let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);

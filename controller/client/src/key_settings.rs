@@ -11,7 +11,7 @@ use holdfast_api::{ApiErrorKind, FieldError};
 
 /// Timeout of one deletion. A controller waits 12 s for the backend, and 15 s each to save and delete.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
-/// Enough deletion attempts to outlast the lease of a dead drone's backend, at a ttl of ten minutes.
+/// Maximum attempts to delete a key. They outlast a ten-minute lease of a backend whose drone has died.
 const DELETE_ATTEMPTS_MAX: usize = 52;
 
 impl Client {

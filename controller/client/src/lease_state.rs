@@ -48,7 +48,7 @@ pub enum LeaseState {
 #[derive(Debug)]
 pub(crate) struct LeaseSender {
     pub(crate) state: watch::Sender<LeaseState>,
-    /// Whether the holder was told to stop. It is separate because the public [`Lost`] cannot gain a variant.
+    /// Whether the holder was told to stop. A new variant of the public [`Lost`] would break callers.
     pub(crate) was_stopped: Arc<AtomicBool>,
 }
 
@@ -58,7 +58,7 @@ impl LeaseSender {
     }
 }
 
-/// Identifies a lease within its client. The token does not, since `Lease::adopt` can take one lock twice.
+/// Identifies a lease within its client. The fencing token alone cannot, as one lock may be adopted twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LeaseId {
     pub(crate) token: u64,

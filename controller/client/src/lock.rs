@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Most renewals of a new lock after a slow acquisition, made to get deadlines that have not passed yet.
+/// How often a new lock is renewed at once if responses are so slow that its renewal is already due.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between retries while waiting for a key. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
@@ -41,13 +41,13 @@ pub(crate) fn is_rejection(error: &ClientError) -> bool {
     }
 }
 
-/// An acquisition that may have succeeded without its caller knowing. Dropping it frees the key in a task.
+/// A guard for a lock acquisition whose result the caller has not received. Dropping it frees the key.
 struct Unsettled {
     /// The client that will free the key. Once the token is known, it uses only the granting cluster.
     client: Client,
     /// The request that undoes the acquisition by its random id, or `None` if there is nothing to undo.
     claim: Option<WithdrawClaim>,
-    /// The fencing token, once known. Releasing by token, unlike withdrawing, leaves no record behind.
+    /// The fencing token, once known. The lock is then released by token, which stores no withdrawal record.
     token: Option<u64>,
 }
 

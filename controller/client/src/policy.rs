@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 const DEADLINE_MS_DEFAULT: u64 = 30_000;
 const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
-/// Default timeout of one attempt: just above the 5 s within which a controller responds, if only with an
-/// error. `connect` has its own timeout.
+/// Default timeout of one attempt. It is just above the 5 s within which a controller always sends a result
+/// or an error. `connect` has its own timeout.
 const ATTEMPT_MS_DEFAULT: u64 = 6_000;
 /// The initial backoff after all controllers were tried without success. It doubles with each such pass.
 const BACKOFF_MS_MIN: u64 = 20;
@@ -27,7 +27,7 @@ pub struct RequestOptions {
     pub attempt_ms: u64,
     /// Whether to retry a request that was refused because no drone can take the backend.
     pub retry_no_drone: bool,
-    /// Sent as `Idempotency-Key`. The service refuses another request with the same key.
+    /// Sent as the header `Idempotency-Key`. The service refuses a different request with the same value.
     pub idempotency_key: Option<String>,
     /// Identifies the requests in the logs of controllers and drones: see [`holdfast_api::request_id`].
     pub request_id: Option<String>,
@@ -49,7 +49,6 @@ impl Default for RequestOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptOutcome {
     Answered,
-    /// The service answered with an error.
     Refused {
         kind: ApiErrorKind,
         retry_after_ms: Option<u64>,
@@ -86,7 +85,6 @@ pub(crate) struct Plan {
     /// Whether the request may be sent again after an attempt that may have taken effect.
     pub(crate) is_repeatable: bool,
     pub(crate) retries_overloaded: bool,
-    /// Whether an attempt may have taken effect.
     pub(crate) maybe_applied: bool,
     /// The number of completed passes over all controllers.
     round: u32,

@@ -34,8 +34,8 @@ struct EndedBatch {
 }
 
 impl Transport {
-    /// Makes the first attempt of `call` in a batch, or returns no attempt if it must be sent alone. Later
-    /// calls are batched for as long as the caller keeps the returned queue.
+    /// Makes the first attempt of `call` in a batch, or returns `None` if the call must be sent alone. Also
+    /// returns the batch queue: while the caller holds it, other calls count as concurrent and are batched.
     pub(crate) async fn share(
         self: &Arc<Self>,
         call: &Call,
@@ -100,9 +100,9 @@ impl Transport {
     fn settle(&self, queue: &Queue, calls: Vec<QueuedCall<SharedAttempt>>, ended: EndedBatch) {
         let EndedBatch { url, attempt, leader } = ended;
         match attempt.status() {
-            // Another cluster responded. Send each call alone, so that each decides whether to switch to it.
+            // Resend the calls singly if another cluster responded: each decides whether to switch clusters.
             Some(MISDIRECTED_STATUS) => return,
-            // A gateway or a version 0.7 controller rejects batches. Keep the URL, but send calls singly.
+            // Stop batching if a gateway or a 0.7 controller rejects it, but do not count the URL as failed.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }
@@ -189,8 +189,8 @@ fn attempt_of(result: &CallResult<'_>, response: &Bytes, url: &str, queue: &Queu
     refusal(result.status, &body, result.retry_after, false)
 }
 
-/// Requeues this task behind the ready tasks, so that their calls join the batch. Unlike with `yield_now`,
-/// another worker can steal the task if one of them blocks the thread.
+/// Yields to the runtime's other ready tasks, so that their calls can join the batch. Unlike with
+/// `yield_now`, another worker can steal this task if one of those tasks blocks the thread.
 async fn run_ready_tasks() {
     let mut has_yielded = false;
     poll_fn(|context| {

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 /// Longest line, and longest data of one event, in bytes.
 const EVENT_BYTES_MAX: usize = 64 * 1024;
-/// Longest id, in bytes. It is copied at the end of every later event.
+/// Longest event id, in bytes. It is small because the parser copies the id at the end of every event.
 const ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +27,7 @@ pub(crate) struct Parser {
     data: Option<String>,
     /// The data of each complete event, with its lines joined by newlines.
     ready: VecDeque<String>,
-    /// The event id as of the last block that a blank line has ended, even one without data.
+    /// The last event id that was followed by a blank line, which completes an event even if it has no data.
     complete_id: Option<String>,
 }
 
@@ -46,7 +46,6 @@ impl Parser {
         Ok(())
     }
 
-    /// Returns the data of the next complete event.
     pub(crate) fn next(&mut self) -> Option<String> {
         self.ready.pop_front()
     }

@@ -40,7 +40,6 @@ impl LastContact {
     }
 }
 
-/// One connection to a server-sent event stream.
 struct Events {
     url: String,
     response: Response,

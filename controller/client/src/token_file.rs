@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(crate) struct TokenFile {
     path: PathBuf,
-    /// The token that was read last.
     pub(crate) token: Mutex<AccessToken>,
 }
 

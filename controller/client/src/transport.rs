@@ -37,11 +37,11 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
-/// How long an attempt may outlast its wait for a key. A controller may need 5 s to read and 5 s to commit.
+/// Time added to a request's timeout beyond its wait for a key, for a 5 s read and a 5 s commit.
 const AFTER_WAIT_MS: u64 = 12_000;
 /// Time for retries after the wait for a key ends, so that a lost last attempt can still be resolved.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed. Also the least probe timeout.
+/// Silence on a request or stream after which its controller is probed. Also the minimum probe timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause between the requests of a health probe, while the controller names no leader.
@@ -112,7 +112,7 @@ pub(crate) struct Call {
     /// The call's field name in a batch, if its first attempt may be batched.
     pub(crate) batch_verb: Option<&'static str>,
     pub(crate) destination: Destination,
-    /// Whether a new connection may take as long as the attempt. A busy runtime needs seconds for a handshake.
+    /// Whether connecting may use the attempt's whole timeout. On a busy runtime, a handshake takes seconds.
     pub(crate) connects_patiently: bool,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
@@ -179,7 +179,7 @@ impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
-            // Leave the outcome open, since another cluster cannot know what an earlier attempt did.
+            // Do not treat another cluster's refusal as final: an earlier attempt may have taken effect.
             Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
@@ -198,7 +198,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Report `BadResponse`, so that lease renewal can detect a gateway that refuses its route.
+            // Report `BadResponse`, by which the lease renewer detects a gateway that rejects its requests.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -298,8 +298,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Sends a call that may wait for a key. Retries last for `options.deadline_ms` from the start of `wait`.
-    /// While `wait` has time left, they can instead last for up to that long from now.
+    /// Sends a call that may wait for a key. Retries end `options.deadline_ms` after `wait` began. A longer
+    /// `wait` extends them to just past its end, but by no more than `options.deadline_ms` from now.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -455,7 +455,7 @@ impl Transport {
     /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // If the client is unsure of its cluster's id, probe for it: a request that is waiting shows no id.
+        // Probe for the cluster's id if that is in doubt, since a pending request cannot reveal it yet.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {
@@ -482,7 +482,8 @@ impl Transport {
         }
     }
 
-    /// Returns `url` if that controller names a leader within `limit`. That needs no quorum, so slow clusters pass.
+    /// Returns `url` if that controller names a leader within `limit`. The request needs no quorum, so the
+    /// controllers of a slow cluster still pass.
     async fn probe<'a>(&self, url: &'a str, limit: Duration) -> Result<&'a str, Elapsed> {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let http = self.connections.at(Patience::covering(limit));
@@ -704,7 +705,7 @@ async fn read(response: Response, stream: bool, is_not_ours: bool) -> Result<Bod
     let retry_after_s = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.trim().parse().ok());
     let has_length = response.content_length().is_some();
     let body = read_bounded(response).await?;
-    // Without a length, as from an HTTP/1.0 proxy, only the JSON shows that the body was cut short.
+    // Detect a truncated body by parsing it, if there is no `Content-Length`, as behind an HTTP/1.0 proxy.
     let is_cut =
         !has_length && serde_json::from_slice::<IgnoredAny>(&body).is_err_and(|error| error.is_eof());
     if is_success && !is_cut {
@@ -719,7 +720,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
     let lost = matches!(status, 429 | 502..=504);
     let detail = || format!("status {status}: {:?}", excerpt(body));
     match serde_json::from_slice::<ApiError>(body) {
-        // Accept a retryable refusal even without a cluster id, which a starting controller does not send.
+        // Accept a retryable error even without the cluster id header, which a starting controller omits.
         Ok(error) if !is_not_ours || lost => {
             Attempt::Refused(error, status, retry_after_s.map(|seconds| seconds.saturating_mul(1_000)))
         }

@@ -89,7 +89,7 @@ impl Client {
         let lease = &*unreleased.0.insert(Lease::acquire(self, request).await?);
         let armed = self.ends_process.then(|| watchdog::arm(&request.name, lease.states()));
         let armed = armed.transpose().map_err(HoldError::NoWatchdog)?;
-        // Yield, or blocking work would starve a new renewal task that tokio has queued on this thread.
+        // Yield, so that a newly spawned renewal task starts before `work` can block this thread.
         tokio::task::yield_now().await;
         let result = until_lost(lease, work).await;
         drop(armed);
@@ -104,7 +104,7 @@ impl Client {
 /// Runs `work` until it ends or the lease is lost. Either way `work` has been dropped when this returns.
 async fn until_lost<T>(lease: &Lease, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T, Lost> {
     let mut work = pin!(work(lease));
-    // Check the clock before each poll: after the machine was suspended, the timer of `lost` fires late.
+    // Check the lease before each poll of `work`, since the timer in `Lease::lost` is late after a suspend.
     let while_held =
         poll_fn(
             |context| if lease.is_held() { work.as_mut().poll(context).map(Some) } else { Poll::Ready(None) },

@@ -91,7 +91,7 @@ fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
         {
             Some(deadlines.hard_at_ms)
         }
-        // The lock's holder could not be warned at the soft deadline, so its grace period begins now.
+        // Start the grace period now: the key was lost without warning, or the process was suspended.
         LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines) => {
             Some(now_ms.saturating_add(deadlines.hard_at_ms.saturating_sub(deadlines.soft_at_ms)))
         }

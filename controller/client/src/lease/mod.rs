@@ -147,7 +147,7 @@ impl Lease {
                 LeaseState::Held(deadlines) => deadlines,
             };
             tokio::select! {
-                // `changed` fails only if the renewal task has ended, and then the deadline still applies.
+                // Ignore an error, which means that the renewal task has ended: the deadline still applies.
                 Ok(()) = state.changed() => {}
                 () = sleep_until(deadlines.soft_at_ms) => {
                     if *state.borrow() == LeaseState::Held(deadlines) {

@@ -35,7 +35,7 @@ pub(super) struct Renewer {
     client: Client,
     round: String,
     namespace: String,
-    /// Bounds the concurrent requests, and so the connections, of all renewal tasks with this ttl.
+    /// Limits the concurrent requests, and so the connections, of all renewal tasks for locks of one ttl.
     slots: Arc<Semaphore>,
     /// Only this task locks the schedule, so a caller that borrows a lease's state cannot deadlock with it.
     schedule: Mutex<RenewalSchedule>,
@@ -162,7 +162,7 @@ impl Renewer {
                 }
                 Ok(())
             }
-            // A gateway may refuse the route or size of a multi-lock renewal, yet pass single ones.
+            // Fall back to one request per lock, since a gateway may reject only the multi-lock request.
             Err(error) if renewal == Renewal::Round && is_rejection(&error) => {
                 tracing::debug!(locks, %error, "a round was refused, so its leases are renewed singly");
                 self.schedule.lock().fall_back(boot_ms());

@@ -14,8 +14,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Maximum renewal requests in flight for the locks of one ttl. A renewal that is running late may exceed it.
 const SLOTS: usize = 6;
-/// The minimum bytes charged per lock, so that one budget limits both the size and the lock count of a
-/// request. It leaves 4 KiB for the request's other fields.
+/// The least size that a lock counts as in a renewal request, so that the request's byte limit also caps its
+/// locks at [`ROUND_LOCKS_MAX`]. 4 KiB are reserved for the request's other fields.
 const LOCK_BYTES_MIN: usize = (BODY_BYTES_MAX - 4096) / ROUND_LOCKS_MAX;
 /// The size of a lock's JSON without its name.
 const LOCK_FRAME_BYTES: usize = r#"{"name":"","token":18446744073709551615},"#.len();
@@ -51,7 +51,6 @@ impl Drop for RoundMember {
     }
 }
 
-/// Adds a lock to a renewal round, whose task renews it from now on.
 pub(super) fn join(
     client: &Client,
     held: &HeldLock,
@@ -65,7 +64,7 @@ pub(super) fn join(
         held,
         LeaseClass { cluster: client.cluster(), runtime: Handle::current().id(), ttl_ms, window_ms },
     );
-    // If the runtime is shutting down, the lease is lost at its deadline.
+    // Ignore a failed send: the runtime is then shutting down, and the lease is lost at its deadline.
     let _ = member.changes.send(RoundChange::Add { id: member.id, name: held.name.clone(), sender });
     member
 }
@@ -92,7 +91,8 @@ fn find_or_start(client: &Client, held: &HeldLock, class: LeaseClass) -> RoundMe
     rounds.push_front(RunningRound { changes: changes.downgrade(), room: Arc::clone(&room) });
     let member = RoundMember { id, changes, _room: Arc::clone(&room).try_acquire_many_owned(bytes).ok() };
     let renewer = Renewer::new(client, held.namespace.clone(), class.window_ms, Arc::clone(&of_class.slots));
-    // Unlock first: a runtime that is shutting down drops the task in `spawn`, and that drop locks `classes`.
+    // Unlock `classes` before spawning, to avoid a deadlock: during a runtime shutdown, `spawn` drops the
+    // task at once, and dropping its `ListedRound` locks `classes`.
     drop(classes);
     let listed = ListedRound { client: client.clone(), class, namespace: held.namespace.clone(), room };
     tokio::spawn(async move {

@@ -56,8 +56,8 @@ impl RenewalSchedule {
     pub(super) fn add(&mut self, id: LeaseId, name: String, sender: LeaseSender, now_ms: u64) {
         let LeaseState::Held(deadlines) = *sender.state.borrow() else { return };
         let mut due_ms = deadlines.renew_at_ms;
-        // A slowly acquired lock may be due for renewal at once. Delay that briefly, or each such acquisition
-        // would trigger a renewal of all locks.
+        // Briefly delay a new lock's renewal if it is already due, as after a slow acquisition. Otherwise
+        // each such acquisition would trigger a renewal of all locks.
         if !self.locks.is_empty() {
             let left_ms = deadlines.soft_at_ms.saturating_sub(now_ms);
             due_ms = due_ms.max(now_ms + (left_ms / 8).min(JOIN_DELAY_MS_MAX));
@@ -168,7 +168,8 @@ impl RenewalSchedule {
         let LeaseState::Held(deadlines) = *lock.sender.state.borrow() else { return };
         lock.deadlines = deadlines;
         lock.due_ms = if outcome == LockOutcome::Unconfirmed {
-            // Retry, since an operator may unblock renewal. Wait longer if other locks share the request.
+            // Retry a blocked renewal, as an operator may allow it again. Pause longer if there are other
+            // locks, since each retry renews them too.
             let pause_ms = renewal_pause_ms(old.soft_at_ms.saturating_sub(now_ms()));
             now_ms() + if self.locks.is_empty() { pause_ms } else { pause_ms.max(self.window_ms / 6) }
         } else {
