@@ -32,11 +32,11 @@ use tracing::{debug, info, warn};
 pub const CONTROLLERS_MAX: usize = 32;
 /// Timeout for a controller's response. TCP, TLS and the request take three round trips of up to 500 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Time for TCP connects to all addresses of a name together: 600 ms for each of five.
+/// Total timeout for connecting to a host name by TCP. It allows 600 ms for each of five IP addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of [`Discovery::is_ready`], for which the controller also has to contact a majority.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Longest wait for the leader once another usable controller has answered.
+/// How long the search for a controller still waits for the leader once a usable follower has responded.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks the known controllers and their failures, and chooses which to connect to.
@@ -62,7 +62,6 @@ enum Reply {
 #[derive(Debug)]
 struct Answer {
     url: String,
-    /// The leader according to this controller.
     leader: Option<String>,
 }
 
@@ -142,7 +141,7 @@ impl Discovery {
         let known = self.members.order().into_iter();
         let mut pending: FuturesUnordered<_> = known.filter_map(&mut ask_once).collect();
         let mut answers = Vec::new();
-        // Allow two timeouts, since a response may trigger a request to the leader that it names.
+        // Allow time for two requests in a row, since a response may name a leader that must be asked too.
         let mut end = Instant::now() + 2 * ANSWER_TIMEOUT;
         while let Ok(Some(reply)) = tokio::time::timeout_at(end, pending.next()).await {
             let answer = match reply {

@@ -79,7 +79,6 @@ fn closed(frame: Option<CloseFrame>) -> SocketError {
 /// The endpoint and limits of the socket to open.
 #[derive(Debug, Clone, Copy)]
 pub struct Purpose<'a> {
-    /// The cluster that the drone or the proxy serves.
     pub cluster: &'a str,
     /// The last part of the path, such as `proxy-socket`, with its query.
     pub socket: &'a str,
@@ -103,7 +102,6 @@ pub fn percent_encoded(text: &str) -> String {
 }
 
 impl Discovery {
-    /// Connects to a controller and exchanges handshakes.
     pub async fn open_socket(
         &self,
         controller: &str,
@@ -171,8 +169,8 @@ impl Discovery {
         }
     }
 
-    /// Logs that a controller refuses this program, and returns the controller's reason. The program keeps trying: its backends
-    /// or connections may still run, and a `--forward-auth` service can change its mind.
+    /// Logs that a controller refuses this program, and returns the reason. The refusal is not fatal: the
+    /// program may still have backends or connections, and a `--forward-auth` service may accept it later.
     fn report_refusal(
         &self,
         controller: &str,

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The maximum message size of each priority lane but the last, in bytes.
 const LANE_LIMITS: [usize; LANES - 1] = [2 << 10, 8 << 10, 32 << 10, 128 << 10];
-/// The link is jammed if a large lease renewal or its response is unread after this time plus a round trip.
+/// The link counts as jammed if the peer has not read a large urgent message after this plus a round trip.
 const JAM_AFTER: Duration = Duration::from_millis(250);
 
 /// A priority class in the send queue. Lower lanes are sent first.
@@ -80,7 +80,7 @@ pub struct SendQueue {
     sends_parts: bool,
     is_first_lane_only: bool,
     wants_ping: bool,
-    /// For each lower-priority message that the peer has yet to read: its end in the stream, and its backend.
+    /// The stream offset at which each unread lower-priority message ends, and the backend that it is about.
     unread: VecDeque<(u64, String)>,
     /// The end offset and send time of each large message that bypassed this queue and is still unread.
     unread_urgent: VecDeque<(u64, Instant)>,
@@ -110,13 +110,12 @@ impl SendQueue {
         }
     }
 
-    /// Returns whether the link is still busy with an earlier renewal or response. Drones retry a slow
-    /// renewal, and sending or answering the retries meanwhile would only delay the next renewal further.
+    /// Returns whether the peer is late in reading a lease renewal or its response. Callers should then skip
+    /// retried renewals and their responses, which would only lengthen the backlog.
     pub fn is_jammed(&self, now: Instant) -> bool {
         self.unread_urgent.front().is_some_and(|(_, at)| now >= *at + JAM_AFTER + self.window.round_trip())
     }
 
-    /// Schedules a ping as the next frame.
     pub fn ping(&mut self) {
         self.wants_ping = true;
     }
@@ -174,7 +173,7 @@ impl SendQueue {
         Some(frame)
     }
 
-    /// Returns the backends of queued messages, and of large messages that the peer has not read yet.
+    /// Returns the ids of the backends that have a queued message, or a large one that the peer has not read.
     pub fn underway(&self) -> impl Iterator<Item = &str> {
         self.lanes.iter().flat_map(Waiting::backends).chain(self.unread.iter().map(|(_, id)| id.as_str()))
     }

@@ -66,7 +66,7 @@ impl Window {
         self.sent - self.pinged >= self.step(now) as u64
     }
 
-    /// Returns the next ping's payload: the send position. The ping advances it, so payloads are unique.
+    /// Returns the next ping's payload: the bytes sent so far. Pings count too, so each payload is unique.
     pub(super) fn ping(&mut self, now: Instant) -> Vec<u8> {
         self.count(size_of::<u64>());
         self.pinged = self.sent;
