@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, OnceLock};
 
-/// How long only another cluster must have responded before a client's calls fail. The delay tolerates one
-/// wrong server behind a load balancer.
+/// A client's calls fail once a different cluster has responded in place of its own for this long. The delay
+/// tolerates one wrong server behind a load balancer.
 const REPLACED_AFTER_MS: u64 = 2_000;
 
 /// A handle to one cluster, whose id may not be known yet. Equality is by identity, not by id.
@@ -42,7 +42,7 @@ impl Hash for ClusterRef {
     }
 }
 
-/// What has responded at each controller URL since the client's own cluster last did.
+/// Records which cluster responds at each controller URL while the client's own cluster is not responding.
 #[derive(Debug, Default)]
 pub(crate) struct Absence {
     /// For each URL, the id of the other cluster that responded, or `None` if nothing responded.
@@ -64,7 +64,7 @@ impl Absence {
         self.first_other_ms.is_some()
     }
 
-    /// Returns whether cluster `id` responds at all `configured` URLs, and ours at no `known` URL.
+    /// Returns whether cluster `id` responds at all `configured` URLs, and the client's at no `known` URL.
     pub(crate) fn is_replaced_by(
         &self,
         id: &str,

@@ -22,8 +22,8 @@ const AVOID_MS: u64 = 5_000;
 /// The factor by which the cooldown grows with each repeated failure.
 const AVOID_GROWTH: u64 = 4;
 const AVOID_MS_MAX: u64 = 600_000;
-/// A controller's failure is forgotten this long after its cooldown. By then, a new session with it has had
-/// time to show that it can renew keys.
+/// How long a controller's failure is remembered after its cooldown ends. That is long enough for a drone's
+/// new session with the controller to show whether renewals work.
 const PROBATION_MS: u64 = 60_000;
 /// How long a controller counts as healthy after a response in which it names a leader.
 pub const HEALTHY_MS: u64 = 500;
@@ -37,7 +37,6 @@ pub struct MemberList {
     leader: Option<String>,
     /// The members' advertised URLs, which still reach the cluster if all of `configured` are gone.
     members: Vec<String>,
-    /// Version of the membership that `members` shows.
     members_version: u64,
     /// When the list of members may be requested again.
     members_not_before_ms: u64,
@@ -95,7 +94,6 @@ impl MemberList {
         self.cluster.id().is_none() || self.absence.has_found_other()
     }
 
-    /// Records that the client's own cluster has responded.
     pub fn found_cluster(&mut self) {
         self.absence = Absence::default();
     }
@@ -243,7 +241,7 @@ impl MemberList {
     pub fn failed(&mut self, url: &str, now_ms: u64) {
         self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
         let period_ms = match self.avoided.get(url) {
-            // Do not grow the cooldown for a failure during it: the controller was only a last resort.
+            // Do not lengthen a cooldown that is still running: the controller was only a last resort.
             Some(last) if now_ms < last.end => last.end - last.start,
             Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
             None => AVOID_MS,
@@ -269,7 +267,6 @@ impl MemberList {
         self.leader = Some(better.to_owned());
     }
 
-    /// Records that `url` knows no leader.
     pub fn leaderless(&mut self, url: &str) {
         if self.leader.as_deref() == Some(url) {
             self.leader = None;
