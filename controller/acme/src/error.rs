@@ -10,7 +10,7 @@ const QUOTED_CHARS_MAX: usize = 1024;
 /// An ACME failure. The text is shown to operators and may quote the CA, so truncate it before storing it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AcmeError {
-    /// The name does not lead to the proxies. The CA has not been contacted.
+    /// The host name's DNS records or ports do not lead to the proxies. The CA has not been contacted.
     #[error("{0}")]
     Precheck(String),
     /// This machine cannot reach the CA or its own name server. Another machine may.

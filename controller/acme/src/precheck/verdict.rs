@@ -32,7 +32,7 @@ impl OwnAddresses<'_> {
         for (address, probe) in probes {
             let problem = match probe {
                 PortProbe::OurProxy => continue,
-                // This machine may lack IPv6, and a CA that gets no response there falls back to IPv4.
+                // Ignore a silent IPv6 address: this machine may lack IPv6, and a CA falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
                 // Use one message for every probe result, so that a tenant cannot probe a foreign server.
                 _ if !self.contains(address) => {
@@ -53,12 +53,12 @@ impl OwnAddresses<'_> {
         Ok(())
     }
 
-    /// Checks the DNS of a name in use. Stricter than [`Self::judge`], to find records of departed machines.
+    /// Checks a name's DNS for records of departed machines, which [`Self::judge`] may let pass.
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();
-        // NAT can hide a proxy's public address. Treat the known proxy addresses as complete only if a proxy
-        // has responded at one of them, which rules out NAT.
+        // Treat `of_proxies` as the full list of proxy addresses only if a proxy has responded at one of
+        // them. If none has, the proxies may be behind NAT, with public addresses that are not in the list.
         let knows_all = served.any(|(address, _)| self.of_proxies.contains(address));
         let is_stale =
             |address: &IpAddr| !self.contains(address) || (knows_all && !self.of_proxies.contains(address));
