@@ -65,7 +65,6 @@ pub struct AuthorityDir {
 }
 
 impl AuthorityDir {
-    /// Makes the CAs of a new cluster.
     pub fn create(settings: SharedSettings) -> Result<Self, String> {
         let create = |purpose| create_ca(purpose, &settings.domains());
         let api = create(Purpose::Api)?;
@@ -76,7 +75,7 @@ impl AuthorityDir {
 
     /// Reads the settings and CAs from `dir`. Blocks on disk IO.
     pub fn read(dir: &Path) -> Result<Self, String> {
-        // The settings are written last and read first, so their version is never newer than the CAs.
+        // Read the settings first. They are written last, so the CAs read below are at least as new.
         let settings = Self::read_settings(dir)?;
         let ca = |purpose| read_ca(dir, purpose);
         let cas = ClusterCas { api: ca(Purpose::Api)?, peer: ca(Purpose::Peer)?, proxy: ca(Purpose::Proxy)? };
@@ -190,7 +189,7 @@ fn sign_with(
     Ok(signed + &signer.certificate)
 }
 
-/// Returns the first certificate and its matching key, which may not come first while a CA is being replaced.
+/// Returns the CA's first certificate with its private key, which during a rotation may not be the first key.
 pub(crate) fn signer(ca: &CaFiles) -> Option<CaFiles> {
     let certificate = pem::sections(&ca.certificate, pem::CERTIFICATE).into_iter().next()?;
     let key = pem::sections(&ca.key, pem::KEY).into_iter().find(|key| is_key_of(key, &certificate))?;

@@ -36,7 +36,7 @@ impl AuthorityDir {
         let step = step_of(&self.cas.api);
         for purpose in Purpose::ALL {
             let ca = self.ca_mut(purpose);
-            // An interrupted change of the domain may have left the proxies' CA between two steps.
+            // Before a new rotation, retire any old CA that an interrupted domain change has left behind.
             if step == RotationStep::Trust && step_of(ca) == RotationStep::Retire {
                 *ca = advanced(ca, RotationStep::Retire, purpose, &domains)?;
             }
@@ -63,7 +63,7 @@ impl AuthorityDir {
             RotationStep::Retire => RotationStep::Retire,
             _ if is_served && self.settings.domain == domain => return Ok(None),
             _ if is_served => RotationStep::Announce,
-            // Switch to the next CA only if it can sign for these domains. Otherwise it is replaced.
+            // Switch to the prepared CA only if it can sign for `domains`. If not, `Trust` creates another.
             RotationStep::Switch if next_of(ca).is_some_and(|next| try_signing(&next, &domains).is_ok()) => {
                 RotationStep::Switch
             }
