@@ -1,7 +1,7 @@
 //! The keys that a replica must still catch up on, and the log index up to which it is complete. No IO.
 //!
-//! The log of required saves names the save that every replica must have of each key. A key that is saved
-//! again moves to its end, so a partial scan can miss the key. Only a full scan therefore advances the index.
+//! A key's *required save* is the one that every replica must have. These are scanned in log order, and a key
+//! that is saved again moves to the end. A partial scan can miss it, so only a full scan advances the index.
 
 use crate::error::ReplicaError;
 use crate::raft::key_text;
@@ -56,7 +56,7 @@ impl Backlog {
         let new = BacklogEntry { floor, index, bytes, failures: 0, is_lost: false, due: Some(now) };
         let lacking = self.keys.entry(key.clone()).or_insert(new);
         if index > lacking.index && std::mem::take(&mut lacking.is_lost) {
-            // The key's new save may supersede its lost one, so the loss stops holding back progress.
+            // The key has a newer save than its lost one, so stop holding progress back at the lost save.
             lacking.floor = floor;
         }
         lacking.index = lacking.index.max(index);
@@ -125,7 +125,8 @@ impl Backlog {
         self.stuck.as_ref().map(|(_, error)| format!("it cannot fetch all saves: {error}"))
     }
 
-    /// Returns the progress, and a log index before any lost save, to resume from after a restart.
+    /// Returns the replica's catch-up progress, and the log index at which to resume catching up after a
+    /// restart. That index precedes any lost save, so that the save is searched for again.
     pub fn progress(&self) -> (Progress, u64) {
         let mut progress = Progress { complete: self.reached, ..Progress::default() };
         let mut resume = self.reached;

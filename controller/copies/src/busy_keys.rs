@@ -21,7 +21,7 @@ const OPENED_MAX: usize = 128;
 
 #[derive(Default)]
 pub(crate) struct BusyKeys {
-    /// For each busy key, the save before which garbage is collected, and since when this replica has had it.
+    /// For each often-saved key, the save before which garbage is collected, and when that was scheduled.
     anchors: BTreeMap<KeyConfig, (SaveId, Instant)>,
     /// The saves whose manifests clients have read, oldest first. Kept for all keys, as any may get busy.
     opened: BTreeMap<KeyConfig, VecDeque<(SaveId, Instant)>>,

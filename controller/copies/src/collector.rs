@@ -36,8 +36,8 @@ const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
-    /// Keys to collect, by log index. Each has its anchor, the save before which garbage is deleted, and the
-    /// time it was queued. A key that moved to another store has no anchor.
+    /// The keys queued for garbage collection, by log index. Each entry has the save before which garbage is
+    /// deleted (`None` if the key moved to another store), and the time at which it was queued.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The log index under which each key is queued in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
@@ -233,7 +233,8 @@ impl Collector {
         }
     }
 
-    /// Pops the next key due for collection. Skips deleted keys queued after `began`, so that retries wait.
+    /// Pops the next key that is due for garbage collection. Keys whose files were deleted come first, unless
+    /// they were queued after this pass `began`, so that a failed key is not retried in a tight loop.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -275,7 +276,7 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // Wait after an upload: the key may be moving back to this store, and need the old objects.
+            // Delete nothing after a recent upload: the key may be moving back and need its old objects.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -312,7 +313,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Catch uploads to a deleted key here too, since a cancelled request does not report its write.
+        // Requeue the key if its files were deleted, since a cancelled upload does not do that itself.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

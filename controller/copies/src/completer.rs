@@ -1,5 +1,5 @@
-//! Completes saves in this replica by fetching their missing objects, for a commit or to catch up. It
-//! synchronises that with garbage collection.
+//! Fetches the objects of a save that this replica lacks, for a commit or to catch up, and keeps garbage
+//! collection from deleting them meanwhile.
 
 use crate::error::{ReplicaError, Result};
 use crate::fetcher::{FetchContext, Fetcher};
@@ -31,7 +31,7 @@ pub(crate) struct Completer {
     pub own: Arc<ReplicaDirectory>,
     pub raft: Arc<dyn RaftNode>,
     pub fetching: Arc<FetchContext>,
-    /// This replica as a store for uploads. `catching_up` and `summaries` serve the other [`Purpose`]s.
+    /// This replica as a [`Store`] for clients' uploads. The next two fields are for the other [`Purpose`]s.
     pub store: Store,
     catching_up: Store,
     summaries: Store,
@@ -231,8 +231,8 @@ impl Completer {
         timeout(CONFIRM_TIMEOUT, confirm).await.map_err(|_| busy())?.map(|_| directory)
     }
 
-    /// Fetches a committed save, then the key's earlier retained saves that other replicas have. If one of
-    /// those is a deletion that this replica missed because the key was reused first, returns it.
+    /// Fetches the committed save `head`, and then the key's older retained saves from other replicas. If one
+    /// of these marks a deletion of the key's files that this replica has not carried out yet, returns it.
     pub async fn catch_up(&self, key: &KeyConfig, head: Save) -> Result<Option<Save>> {
         let work = self.work(key);
         let opened = self.own.opened.subscribe();
@@ -280,9 +280,9 @@ impl Completer {
         Ok(objects.any(|object| object.save < deletion.id).then_some(deletion))
     }
 
-    /// Returns how many replicas must lack a checkpoint or undo save for it to count as missing. Normally all
-    /// must, since a single one may have it. For a save from an earlier epoch, a majority suffices after one
-    /// full search, because a restored cluster's records can name saves that are lost.
+    /// Returns how many replicas must lack a checkpoint or undo save before it counts as missing. Normally
+    /// all must, since a single one may have it. A majority suffices for a save of an earlier epoch once this
+    /// replica has caught up, because a cluster restored from a backup can refer to saves that are lost.
     fn protected_missing_on(&self, save: SaveId) -> MissingOn {
         match &self.own.state.lock().marker.voters {
             Some(voters) if voters.was_complete && save.generation.epoch < voters.epoch => {
@@ -293,7 +293,7 @@ impl Completer {
     }
 
     /// Begins a garbage collection of the saves before `anchor`. Waits up to `wait` for the key's saves in
-    /// progress, and blocks new ones meanwhile. Saves that are being read are spared only with an `anchor`.
+    /// progress, and blocks new ones meanwhile. If `anchor` is `None`, saves being read are not protected.
     pub async fn begin_collection(
         &self,
         key: &KeyConfig,

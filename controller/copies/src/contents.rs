@@ -82,7 +82,7 @@ impl Contents {
         }
     }
 
-    /// Indexes an object by content. Keeps an existing entry, since a key usually outlives copies of it.
+    /// Indexes an object for deduplication. An existing entry wins, since originals usually outlive copies.
     pub fn add_to_index(&mut self, folder: &str, object: ObjectName, content: Fingerprint) {
         if let Some((folder, _)) = self.folders.get_key_value(folder) {
             self.index.entry(content).or_insert_with(|| (folder.clone(), object));

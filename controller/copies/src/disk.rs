@@ -40,7 +40,7 @@ pub(crate) struct Disk {
 pub(crate) struct Space {
     /// The free bytes beyond the reserve. 0 if either bytes or inodes are down to their reserve.
     pub room_bytes: u64,
-    /// The free space that large objects may use. It is less, so that a huge upload cannot block other keys.
+    /// The part of `room_bytes` that large objects may use, so that a huge upload cannot block small saves.
     pub bulk_room_bytes: u64,
     /// The part of `room_bytes` that only small objects may use.
     pub small_only_bytes: u64,
@@ -138,7 +138,8 @@ impl Disk {
         self.folders().iter().all(|folder| folder.is_dir())
     }
 
-    /// Counts the keys' folders, which are never removed. Uses their parent's link count, if there is one.
+    /// Counts the key folders from the link count of `keys/`. Returns `None` if the file system does not
+    /// count subdirectories that way. The store never removes a key folder.
     pub fn count_key_folders(&self) -> io::Result<Option<u64>> {
         Ok(self.root.join(KEYS).metadata()?.nlink().checked_sub(2))
     }
@@ -225,7 +226,7 @@ impl Disk {
             create_directory(target.parent().unwrap_or(&self.root))?;
             fs::rename(&incoming.path, &target)?;
         }
-        // If both names link to the same file, `rename` leaves the old name in place, so it may need removal.
+        // After replacing a file, still remove the temporary name: `rename` keeps it if both share an inode.
         incoming.is_gone = replaced.is_none();
         Ok(replaced)
     }
@@ -326,7 +327,6 @@ impl Disk {
         Ok(None)
     }
 
-    /// Returns the size of each of `names` in `folder`, or `None` for a missing file.
     pub fn sizes(&self, folder: &str, names: &[String]) -> io::Result<Vec<Option<u64>>> {
         let Some(folder) = unless_missing(File::open(self.root.join(folder)))? else {
             return Ok(vec![None; names.len()]);
@@ -365,7 +365,6 @@ impl Disk {
         Ok(paths)
     }
 
-    /// Returns the total size of all keys' objects.
     pub fn measure(&self) -> io::Result<u64> {
         let size = |path: &String| Ok(self.list(path)?.iter().map(|(_, size)| size).sum::<u64>());
         self.key_folders()?.iter().map(size).sum()

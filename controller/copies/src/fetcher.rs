@@ -81,7 +81,7 @@ pub(crate) struct Fetcher {
     fetching: Arc<FetchContext>,
     missing_on: MissingOn,
     needs_room: bool,
-    /// The key's state, if a commit may be waiting for this save.
+    /// The state of the key being fetched, if a commit may wait for this fetch and so lift its throttling.
     head_of: Option<Arc<KeyWork>>,
     /// The fetch permit, acquired at the first read, since most saves need no reads.
     permit: OnceCell<Option<OwnedSemaphorePermit>>,

@@ -1,4 +1,5 @@
-//! Checks a newly opened directory against its marker file. Meanwhile, it serves but counts as incomplete.
+//! Checks that a newly opened directory still has the saves that its marker file claims. During the check the
+//! replica serves requests, but does not count as complete.
 //!
 //! Every object must be checked, since any may have been lost while the controller was stopped. Handing a job
 //! to a disk thread costs more than checking a small key, so each job takes many keys.
@@ -24,7 +25,7 @@ const JOBS_AT_ONCE: usize = 4;
 const PREFIX_BYTES: u64 = 16 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Corrects the size in the marker file. If a save that the marker claims is missing, rechecks every key.
+/// Remeasures the replica's size. If a save was lost, resets the progress so that every key is rechecked.
 pub(crate) async fn inspect(completer: &Completer) {
     let own = &completer.own;
     until_done(own, async || {
@@ -37,7 +38,7 @@ pub(crate) async fn inspect(completer: &Completer) {
         let state = own.state.lock();
         (state.contents.bytes() != state.marker.bytes, state.marker.complete)
     };
-    // The directory's size also differs from the recorded one after a crash, so check for lost saves.
+    // If the size has changed, check whether saves are really lost, since a crash also leaves a stale size.
     if has_changed
         && complete > 0
         && !until_done(own, async || has_saves_up_to(completer, complete).await).await

@@ -18,14 +18,15 @@ use tokio::time::Instant;
 
 /// Limit on commits waiting for one key, so that a lagging key cannot take all of a peer's request slots.
 const PROPOSERS_MAX: usize = 4;
-/// A fetch becomes urgent once a commit has retried its save for this long, since that shows that no majority
-/// forms without this replica.
+/// Fetching a save is no longer throttled once its commit has been retrying for this long, since that shows
+/// that the commit cannot reach a majority without this replica.
 const URGENT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum number of saves that are cached as complete, and of saves that are held for readers.
 const SAVES_MAX: usize = 1_024;
 /// How many recent save summaries are cached, so that catching up need not reread a key's newest save.
 const RECENT_MAX: usize = 3;
-/// How long a save can stay protected for readers through reads of objects that later saves share.
+/// How long reads of shared objects can extend an opened save's protection from garbage collection. The
+/// newest opened save has no such limit.
 const SHARED_HOLD_MAX: Duration = Duration::from_secs(3_600);
 /// How long an object's presence on the disk is cached. Only another process can remove it meanwhile, and a
 /// fresh check would not help, since that process could just as well remove it right after the check.
@@ -92,7 +93,7 @@ pub(crate) struct KeyState {
     resets: u64,
     recent: VecDeque<Completed>,
     holds: BTreeMap<SaveId, Hold>,
-    /// The history up to this save was dropped for lack of room, and is not fetched again.
+    /// The key's old saves up to this one were deleted to free disk space, and are not fetched again.
     dropped_up_to: Option<SaveId>,
 }
 

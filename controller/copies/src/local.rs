@@ -31,8 +31,8 @@ const KEYS_PER_PAGE: usize = 4_096;
 const PAGE_TIME_MAX: Duration = Duration::from_secs(2);
 const NAME_BYTES_MAX: usize = 255;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a client's read protects its save from garbage collection. A replica's read does so for less
-/// time, because a lagging replica reads most saves of a busy key.
+/// How long a client's read protects a save from garbage collection. `REPLICA_HOLD`, for reads by other
+/// replicas, is shorter, because a lagging replica would otherwise protect most saves of an often-saved key.
 const CLIENT_HOLD: Duration = Duration::from_secs(60);
 const REPLICA_HOLD: Duration = Duration::from_secs(15);
 /// How often a write that a full replica refused is retried, each time after a garbage collection.
@@ -91,8 +91,8 @@ impl LocalReplica {
         let (sender, mut to_verify) = mpsc::unbounded_channel();
         let scrubber = Scrubber { completer, collector, to_verify: &sender, every_ms: self.scrub_every_ms };
         keep_open(completer, &self.last_opened, async || {
-            // Wait until this directory's registration is applied. All saves that the member's previous
-            // directory confirmed are then applied too.
+            // Wait until the local Raft state records this directory's id. That state then also lists every
+            // save that this member's previous directory has confirmed.
             while !self.is_registered() {
                 sleep(POLL_INTERVAL).await;
             }

@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_millis(200);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often changed progress is written to the marker. The write also detects a recovered disk.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// The back-off when asking other members for former store owners' claims. The one that has them may be down.
+/// The backoff for copying former owners' claims on the store from other members, which may be down.
 const CLAIM_PAUSES: Backoff = Backoff::from_ms(250, 30_000);
 
 /// Proposes this member's directory id whenever it differs from the id that the log records.
@@ -49,7 +49,7 @@ pub(crate) async fn keep_registered(raft: &(dyn RaftNode + 'static), own: Option
 async fn register(raft: &(dyn RaftNode + 'static), directory: Option<DirectoryId>) -> Result<()> {
     let member = raft.id();
     let recorded = raft.view().copies()?.voters.directories.get(&member).copied();
-    // Wait until a new member has caught up, since the command needs the list of voters.
+    // Propose only once the local Raft state has the cluster's record: the command must list the voters.
     if recorded != directory && raft.view().cluster()?.is_some() {
         let command = ReplicasCommand::Directory { member, directory, voters: raft.voters()? };
         raft.propose(Command::Copies(Box::new(command))).await.map_err(ReplicaError::Failed)?;
@@ -169,7 +169,7 @@ fn open_directory(
         Some(found) if found == marker => found,
         found => match own.write_file(COPY_MARKER, marker.text().as_bytes()) {
             Ok(()) => marker,
-            // A read-only disk must still serve reads, so accept a marker that only lacks the `inode` field.
+            // If the disk is read-only, keep an old marker that lacks only `inode`, so that reads still work.
             Err(error) => found.filter(|found| *found == Marker { inode: 0, ..marker }).ok_or(error)?,
         },
     };
@@ -323,7 +323,8 @@ impl<'a> Maintenance<'a> {
             *caught_up_at = record.last_index();
         }
         let state = &mut *self.completer.own.state.lock();
-        // A replica that lacks a lost save is not complete, since another directory may still have it.
+        // Record whether this replica has caught up in this epoch. Saves that were reported lost count as
+        // still missing, since another directory may have them.
         let was_complete =
             state.marker.voters.as_ref().is_some_and(|it| it.epoch == *epoch && it.was_complete);
         state.marker.voters =
@@ -353,8 +354,8 @@ fn check(own: &ReplicaDirectory, disk: &Disk, written: Marker, new: Option<Marke
     if consent.exists() {
         own.state.lock().marker.is_unannounced = false;
         if !written.is_unannounced {
-            // The operator's consent to a new directory is used up. Remove it, or it would also cover a later
-            // loss. Ignore a failure, since other writes report disk errors.
+            // Remove the file by which the operator approved this new directory, or it would also approve a
+            // later loss of data. Ignore a failure, since other writes report disk errors.
             let _ = std::fs::remove_file(consent);
         }
     }
@@ -387,7 +388,8 @@ async fn has_witnesses(completer: &Completer) -> Result<bool> {
     Ok(is_announced(&completer.raft.view().copies()?.voters.sets, completer.raft.id(), &witnesses))
 }
 
-/// Copies former owners' claims into this replica. They show that a backup of the files is of this store.
+/// Copies the ownership claims of clusters that owned the store earlier into this replica. They identify an
+/// older backup of the files as belonging to this store.
 pub(crate) async fn keep_earlier_claims(completer: &Completer) {
     let mut pauses = CLAIM_PAUSES;
     loop {

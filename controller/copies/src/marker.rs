@@ -52,8 +52,8 @@ impl Marker {
         if is_whole { serde_json::from_str(json).ok() } else { None }
     }
 
-    /// Adapts the marker to this member. A directory of another cluster keeps its id and voters, which are
-    /// needed to take the store over. One of another member may be a clone, so it gets `new_id`.
+    /// Adapts a marker found on disk to this member. Another cluster's directory keeps its id and voter list,
+    /// which a take-over of the store needs. Another member's directory may be a clone, so it gets `new_id`.
     pub fn for_member(self, cluster_id: &str, member: u64, new_id: DirectoryId) -> Self {
         let own =
             Self { cluster_id: cluster_id.to_owned(), member, complete: 0, collected: 0, ..self.clone() };

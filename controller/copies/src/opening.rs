@@ -34,7 +34,7 @@ pub(crate) struct DirectoryFacts {
 
 impl DirectoryFacts {
     fn is_previous(&self) -> bool {
-        // Prefer this member's own record, since the log may lag behind it.
+        // Prefer the directory id that this member stored locally, since the Raft log may lag behind it.
         let previous = self.last.as_ref().map(|last| last.directory).or(self.in_use);
         self.marker.as_ref().is_some_and(|marker| Some(marker.id) == previous)
     }
@@ -63,8 +63,8 @@ impl DirectoryFacts {
         })
     }
 
-    /// Returns true if [`Self::next_marker`] needs the directory's size. Until this cluster owns the store,
-    /// only the size can show whether a copied directory is complete.
+    /// Returns true if the directory must be measured for [`Self::next_marker`]. That is so for a copied
+    /// directory that this cluster's Raft log cannot vouch for: only its size shows whether it is complete.
     pub fn needs_size(&self, new: &Marker) -> bool {
         self.marker.as_ref().is_some_and(|found| found.inode != new.inode && !self.has_log_of(found, new))
     }
@@ -87,7 +87,7 @@ impl DirectoryFacts {
             marker.is_unannounced &= found.cluster_id == new.cluster_id;
             let is_copied = found.inode != 0 && found.inode != new.inode;
             if self.has_log_of(found, &new) && (replaces || is_copied) {
-                // Take a new id: the original directory may still exist, and must not pass for this one.
+                // Give the directory a new id, so that the original, which may still exist, is told apart.
                 marker.id = new.id;
                 replaces = true;
                 marker.start_over();

@@ -30,8 +30,8 @@ const BULK_THREADS: usize = 2;
 const STALL: Duration = Duration::from_secs(5);
 /// Maximum number of damaged objects that are tracked in memory. The scrub finds any others again.
 const DAMAGED_MAX: usize = 10_000;
-/// The number of write locks for fetched objects. Equal sizes share a lock, so a duplicate waits for the
-/// first copy and is then hard-linked to it.
+/// The number of locks that serialise writes of fetched objects. The lock is chosen by the object's size, so
+/// that a duplicate waits until the first copy is written and can then be hard-linked to it.
 const FETCH_LANES: usize = 16;
 
 /// The problem that a directory reports until its first attempt to open has finished.
@@ -92,9 +92,9 @@ pub(crate) struct DirectoryState {
     pub marker: Marker,
     pub written: Marker,
     pub progress: Progress,
-    /// The log index as of which the marker file's voter list is current. No progress beyond it is reported.
+    /// The Raft log index at which the voter list on disk was last known current. Caps the reported progress.
     pub noted_index: u64,
-    /// The latest epoch in which this directory was claimed: by any cluster, and by another cluster.
+    /// The latest epoch in which any cluster claimed this directory. `foreign_epoch` excludes this cluster.
     pub epoch: u64,
     pub foreign_epoch: u64,
     pub space: Space,
@@ -113,7 +113,6 @@ pub(crate) struct DirectoryState {
     pub fetched_objects: u64,
     pub fetched_bytes: u64,
     pub repaired_objects: u64,
-    /// The start time of each disk operation in progress, by its number.
     operations: BTreeMap<u64, Instant>,
     next_operation: u64,
     collections: BTreeMap<Folder, Weak<Pins>>,
@@ -133,8 +132,8 @@ pub(crate) struct ReplicaDirectory {
     bulk_threads: Arc<Semaphore>,
 }
 
-/// Returns true for the saves that even a full replica accepts, so that keys can start or be deleted. They
-/// have no content of their own, except for a restore from a backup, whose packs still need disk space.
+/// Returns true for the kinds of save that even a full replica accepts, so that keys can start or be deleted.
+/// These saves add no data, except that a restore from a backup uploads packs, which do need free space.
 pub(crate) fn needs_no_room(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Delete | SaveKind::Resume | SaveKind::Restore)
 }
@@ -174,7 +173,6 @@ impl ReplicaDirectory {
         ReplicaError::Failed(self.named(error))
     }
 
-    /// Returns the directory's id. Fails unless the directory is open.
     pub fn directory(&self) -> Result<DirectoryId> {
         let opened = *self.opened.borrow();
         let why = || self.state.lock().closed_because.clone().unwrap_or_default();
@@ -392,7 +390,7 @@ impl ReplicaDirectory {
         if space.room_bytes < needed_room && takes_room && !is_taken_when_full(folder, name, bytes) {
             return Err(self.refuse(needed_room));
         }
-        // Look up the damage mark first. Reading the new file clears it, even before the file is durable.
+        // Note now whether this write is a repair, since a concurrent read of the new file clears `damaged`.
         let was_damaged = self.state.lock().damaged.contains(&object);
         let incoming = shared.map_or_else(|| self.disk.receive(bytes), Ok);
         let incoming = incoming.inspect_err(|error| self.note_failed_write(error)).map_err(failed)?;
@@ -533,7 +531,6 @@ impl ReplicaDirectory {
         .await
     }
 
-    /// Removes a file and updates the replica's size. Blocks.
     pub fn remove_file(&self, disk: &Disk, path: &str) -> io::Result<()> {
         let content = disk.fingerprint(path)?;
         if unless_missing(std::fs::remove_file(disk.root.join(path)))?.is_some() {

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a listing waits for a majority of replicas that have caught up, once any majority has responded.
 const LISTING_GRACE: Duration = Duration::from_secs(1);
-/// How long a commit can reuse the replicas' confirmations of an upload. A commit itself may take as long.
+/// How long a commit may reuse the confirmations of its save's upload. The commit itself can take this long.
 const CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 /// How long to try to tell another member that a client is reading a save, if its request slots are full.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -153,7 +153,7 @@ impl Quorum {
         Ok(())
     }
 
-    /// Returns the replicas that confirm having `save`, for its commit. A recent upload's replies count once.
+    /// Returns a majority of replicas that have `save`. Reuses a recent upload's confirmations, at most once.
     pub async fn confirm(&self, folder: Folder, save: SaveId) -> Result<Vec<ReplicaId>> {
         let recent = {
             let mut confirmed = self.confirmed.lock();
@@ -227,7 +227,8 @@ impl Quorum {
         Ok(listing)
     }
 
-    /// Merges a majority's listings. The result has every committed save, unless too few have caught up.
+    /// Lists a folder on a majority of replicas, and merges the results. The listing has every committed
+    /// save, provided that a majority of the replicas has caught up.
     pub async fn list(&self, folder: Folder) -> Result<BTreeMap<String, u64>> {
         let voters = self.voters()?;
         let is_majority = |members: &[u64]| {
@@ -275,7 +276,7 @@ fn is_transient(error: &ReplicaError) -> bool {
 
 /// Combines the members' errors into one error that explains why there is no majority.
 fn verdict(mut errors: BTreeMap<u64, ReplicaError>) -> ReplicaError {
-    // Drop transient errors if there is a definite one: the request may have ended before others responded.
+    // If any replica is full or lacks data, drop transient errors, which may only mean a slower reply.
     if errors.values().any(|error| matches!(error, ReplicaError::Missing(_) | ReplicaError::Full(_))) {
         errors.retain(|_, error| !is_transient(error));
     }

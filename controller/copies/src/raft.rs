@@ -62,7 +62,6 @@ impl dyn RaftNode {
         Ok(saves)
     }
 
-    /// Returns the ids of the voters and the learners.
     pub(crate) fn members(&self) -> Result<Vec<u64>, StateError> {
         Ok(self.view().member_ids()?.members().to_vec())
     }

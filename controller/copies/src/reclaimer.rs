@@ -100,7 +100,7 @@ impl Reclaimer {
             match self.drop_superseded(&path).await {
                 Ok(being_read) if !being_read.is_empty() => {}
                 Err(ReplicaError::Busy(_)) => is_exhausted = false,
-                // Reset the key's growth after a failure too, since the regular collector retries the key.
+                // Reset the key's growth counters even after an error, which the periodic collector retries.
                 _ => own.state.lock().contents.note_collected(&path, usage),
             }
             let room_bytes = own.refresh_space().await?.room_bytes;
@@ -133,7 +133,7 @@ impl Reclaimer {
         let found = completer.own.on_disk(Small, move |_, disk| disk.identify(&path)).await?;
         let Some(key) = found.and_then(|(folder, _)| key_of(&folder)) else { return Ok(None) };
         let required = completer.raft.view().required_save(&key)?.and_then(|it| Some(it.save?.id));
-        // Fall back to an earlier save, since a replica with a full disk cannot fetch the key's latest yet.
+        // Try older saves too, since a replica with a full disk may be unable to fetch the key's latest.
         let saves = completer.key_store(&key).save_ids().await?;
         for save in saves.into_iter().filter(|save| Some(*save) <= required).take(ANCHORS_MAX) {
             // Skip a save that deletes the files: it may be uncommitted. If it is committed, the regular
@@ -152,7 +152,7 @@ impl Reclaimer {
         anchor.history(self.completer.raft.wall_ms(), self.completer.keep_ms)
     }
 
-    /// Deletes a key's old saves except those in `history` and those being read. Returns the latter.
+    /// Deletes a key's old saves, except `history` and saves being read. Returns those kept only for readers.
     async fn collect(
         &self,
         AnchoredKey { key, anchor, .. }: &AnchoredKey,

@@ -56,7 +56,7 @@ impl SaveGroups {
     pub async fn write_if_complete(self: &Arc<Self>, save: SmallSave) -> Result<bool> {
         let permit = self.running.try_acquire();
         let is_fast = self.fast_sync_at.lock().is_some_and(|at| at.elapsed() < FAST_FOR);
-        // A save may block while its folder is garbage collected, so do not group it with other keys' saves.
+        // Do not batch a save whose folder is being garbage-collected, since it could block the whole batch.
         let shares = permit.is_err() && is_fast && !self.own.is_collecting(&save.folder);
         let (sender, written) = oneshot::channel();
         if shares {

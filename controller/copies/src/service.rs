@@ -23,7 +23,6 @@ use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The built-in store, as one controller serves it.
 #[derive(Clone)]
 pub struct BuiltInStore {
     quorum: Arc<Quorum>,
@@ -76,7 +75,6 @@ impl BuiltInStore {
         Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
     }
 
-    /// Runs the store's background tasks until the future is dropped.
     pub async fn run_tasks(&self) {
         let local = self.quorum.local.as_deref();
         let registration = keep_registered(&*self.quorum.peers.raft, local.map(|local| &*local.own));

@@ -130,7 +130,7 @@ impl Survey {
 
     /// Like [`Self::settled_status`], but adds each replica's progress in verifying its objects.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
-        // Ask about verification first, so that the reports have all findings of one that has finished.
+        // Poll the scrubs first, so that the status has all findings of any scrub that is shown as finished.
         let scrubs = match self.can_verify()? {
             true => self.broadcast(Request::ScrubReport, REPORT_TIMEOUT).await?,
             false => BTreeMap::new(),
@@ -142,7 +142,7 @@ impl Survey {
                     copy.verifying = *is_verifying;
                     copy.repaired_objects = *repaired_objects;
                 }
-                // A working replica that missed this request may still be verifying, so show it as such.
+                // The replica gave no scrub report. Show it as still verifying, unless it has a problem.
                 Some(_) => copy.verifying = copy.problem.is_none(),
                 None => {}
             }

@@ -109,7 +109,7 @@ impl TakeOver {
                 key_text(key)
             )));
         }
-        // Consider the saves' epochs too: an epoch's ownership claim may have been lost with its directories.
+        // Claim an epoch above those of all saves too, since ownership claims may have been lost with a disk.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;
@@ -147,7 +147,8 @@ impl TakeOver {
             reports.values().filter_map(|it| Some((it.directory?, it.voters.clone()))).collect();
         let noted_epoch =
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
-        // If a cluster has claimed a later epoch than any with recorded voters, its saves may be elsewhere.
+        // Assume that saves are missing if another cluster has claimed a later epoch than any for which these
+        // directories have a voter list. That cluster's saves may be in other directories.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
         Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
     }
@@ -170,8 +171,8 @@ impl TakeOver {
         let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
-        // Write all ownership claims to every directory that was used. The new claim keeps the earlier
-        // cluster from counting that directory again, and the earlier claims identify this store's backups.
+        // Write the new ownership claim and all earlier ones to every adopted directory. The new claim stops
+        // the previous cluster from using the directory, and the earlier ones identify this store's backups.
         claims.insert((cluster_id.clone(), epoch));
         for (id, epoch) in &claims {
             let (name, text) = claim_object(id, *epoch);

@@ -14,7 +14,8 @@ use std::ops::Range;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 
-/// Larger transfers have their own connections, threads and memory, so small saves never wait for them.
+/// The largest transfer that counts as small. Larger ones use separate connections, threads and memory, so
+/// that small saves never wait for them.
 pub const SMALL_BYTES_MAX: usize = 512 << 10;
 /// Maximum size of an object. The largest manifest of format 1 fits.
 pub const OBJECT_BYTES_MAX: usize = 64 << 20;
