@@ -16,7 +16,6 @@ pub struct Limits {
     pub hold: Duration,
     /// How long a browser navigation waits for its backend, before it gets a page that reloads itself.
     pub hold_navigation: Duration,
-    /// Timeout for connecting to a backend.
     pub connect: Duration,
     /// Timeout for a backend's response head, counted from the request's last part. Browsers wait as long.
     pub response: Duration,

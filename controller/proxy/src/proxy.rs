@@ -160,7 +160,6 @@ impl Proxy {
         }
     }
 
-    /// Spawns a task that relays an upgraded connection in both directions.
     pub(crate) fn spawn_tunnel(
         self: &Arc<Self>,
         client: OnUpgrade,

@@ -134,8 +134,8 @@ impl Server {
         self.end().await;
     }
 
-    /// Drains for a restart. The next proxy starts only afterwards, so this one serves new connections as
-    /// long as it can. Each request gets at least [`Limits::stop`]; upgraded connections are not waited for.
+    /// Drains the proxy for a restart. Accepts connections as long as possible, since the next proxy starts
+    /// only afterwards. Gives each request at least [`Limits::stop`], but awaits no upgraded connections.
     pub async fn stop_for_restart(mut self, hurry: impl Future<Output = ()>) {
         self.socket = None;
         let proxy = &self.proxy;

@@ -144,8 +144,8 @@ impl Session {
     }
 
     async fn open(&self, url: &str, occasion: OpenReason) -> Result<Opened, End> {
-        // Skip a controller without a leader. It would resolve no routes, and the proxy uses its stale cached
-        // routes only while it is disconnected.
+        // Refuse a controller that has no leader. It could resolve no routes, and being connected to it would
+        // keep the proxy from falling back to its stale cached routes.
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
@@ -158,7 +158,7 @@ impl Session {
         };
         let certificates_cursor = match occasion {
             OpenReason::NoSession => self.proxy.certificates.as_ref().and_then(|it| it.cursor()),
-            // Request all certificates anew, since the old session may still update the cached ones.
+            // Request the full certificate list, since updates in the old session could outdate a cursor.
             OpenReason::MoveToLeader => None,
         };
         let greeting = ProxyHandshake {

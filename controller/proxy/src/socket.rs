@@ -50,7 +50,7 @@ impl Socket {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
         let socket = socket2::SockRef::from(&stream);
         let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
-        // Drop a live peer that never reads again, but only after the response timeout has sent its 504.
+        // Time out a live peer that has stopped reading, but late enough that the client gets its 504 first.
         let stall_max = limits.response.saturating_add(limits.client_silence);
         let set = stream
             .set_nodelay(true)

@@ -1,6 +1,7 @@
 //! One single-threaded runtime for each core. A client's connection stays on one runtime.
 //!
-//! A request passes between two connection tasks. One thread for both takes less CPU than work stealing.
+//! Each request passes from a client connection's task to a backend connection's task. Running both on one
+//! thread takes less CPU than work stealing.
 
 use std::io;
 use std::num::NonZero;

@@ -36,7 +36,7 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024;
 pub(crate) enum Delivery {
     /// A read-only request is resent if the backend closes the pooled connection just as it is sent.
     Repeatable,
-    /// The request is sent at most once, and never to a backend about to end. If unsent, it is returned.
+    /// The request is sent at most once, and never to a terminating backend. The error returns it if unsent.
     Once { connect_within: Duration },
 }
 

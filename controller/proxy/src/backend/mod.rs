@@ -103,7 +103,7 @@ impl Backend {
         is_used
     }
 
-    /// Makes the next keep-alive message due at once. A controller replies to it if the backend has ended.
+    /// Makes this backend's keep-alive due at once, so that a controller replies if the backend has ended.
     pub(crate) fn forget_keep_alive(&self) {
         self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
     }

@@ -34,7 +34,8 @@ fn parse(named: &NamedCertificates) -> Result<OfName, String> {
     })
 }
 
-/// Returns whether the `--tls-cert` certificate may be publicly trusted, and so outranks issued certificates.
+/// Returns whether the `--tls-cert` certificate is neither self-signed nor from the cluster's own CA. It may
+/// then be publicly trusted, so it takes precedence over certificates issued by ACME.
 pub(super) fn is_replaced(file: &Bundle) -> bool {
     !file.is_from_own_ca() && !file.is_self_signed
 }

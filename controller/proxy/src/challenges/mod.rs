@@ -79,8 +79,8 @@ impl ChallengePorts {
         }
     }
 
-    /// Returns the endpoints to listen on. A wildcard DNS address expands to the machine's `addresses`, which
-    /// leaves loopback to a local resolver and makes each response come from the queried address.
+    /// Returns the endpoints to listen on. A wildcard address for DNS expands to the machine's `addresses`,
+    /// so that a local resolver can keep loopback, and each response comes from the queried address.
     fn wanted(&self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<Endpoint> {
         let mut wanted = BTreeSet::from([Endpoint::Http(self.http)]);
         for given in &self.dns {

@@ -11,15 +11,14 @@ use holdfast_api::key_url::is_label;
 use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use std::collections::HashSet;
 
-/// Marks the stored value of a cookie that scripts may read. The mark can't be in the cookie's name, because
-/// applications delete a cookie without repeating its `HttpOnly`.
+/// The value prefix that marks a stored cookie as readable by scripts (set without `HttpOnly`). A mark in the
+/// name would break deletion, since applications omit `HttpOnly` when they delete a cookie.
 const FOR_SCRIPTS: &str = "script~";
 /// The longest `Path` attribute that browsers honour.
 const PATH_BYTES_MAX: usize = 1024;
 /// Maximum number of script-readable cookie copies that one response recreates.
 const MISSING_COPIES_MAX: usize = 32;
 
-/// The value of a `Set-Cookie` header.
 struct SetCookie<'a> {
     name: &'a str,
     value: &'a str,

@@ -23,8 +23,8 @@ pub(crate) fn path_at_backend<'a>(url: &'a str, host: &HeaderValue, backend: Soc
     let is_local =
         ["localhost", "127.0.0.1", "[::1]", "0.0.0.0"].iter().any(|own| own.eq_ignore_ascii_case(name));
     let is_published = authority.parse() == Ok(backend) || (port == backend.port() && (is_asked || is_local));
-    // Match the container port narrowly, since 8080 is common: an `https` URL with that port leads to a
-    // proxy, and a `localhost` one may be another program's sign-in callback.
+    // Match the container's port 8080 only in `http:` URLs of the requested, non-local host. With `https:`
+    // that port leads to a proxy, and on `localhost` it may be another program's sign-in callback.
     let is_in_container = port == CONTAINER_PORT && is_asked && !is_local && url.starts_with("http:");
     (is_published || is_in_container).then_some(path)
 }

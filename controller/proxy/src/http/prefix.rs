@@ -153,11 +153,12 @@ impl<'a> Prefix<'a> {
             "strict-origin" => "strict-origin-when-cross-origin",
             other => other,
         });
-        // Leave the policy alone for a static token, whose backend knows the `/TOKEN` prefix of its URLs.
+        // Keep the policy for a static token, which stays in the path, so the backend's URLs already have it.
         (!self.token.starts_with(STATIC_TOKEN)).then(|| policies.collect::<Vec<_>>().join(", "))
     }
 
-    /// Adds `/TOKEN` to a cookie's `Path`. Leaves `Path=/` to `cookie_scope`, as it must outlive the token.
+    /// Adds `/TOKEN` to a cookie's `Path`. A cookie with `Path=/` must outlive the token, so it is left for
+    /// the module `cookie_scope` to confine.
     fn cookie(&mut self, value: &str) -> Option<String> {
         let (cookie, attributes) = value.split_once(';')?;
         let rewrite = |attribute: &str| {

@@ -230,7 +230,7 @@ pub(crate) fn prepare(
     if let Ok(path) = path {
         headers.insert(VERIFIED_PATH, path);
     }
-    // Tell the backend the stripped `/TOKEN`. A static token stays in the path, and would be added twice.
+    // Pass the stripped `/TOKEN` in `X-Forwarded-Prefix`. Skip a static token, which stays in the path.
     if let Some(token) = token.filter(|token| !token.starts_with(STATIC_TOKEN))
         && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
     {

@@ -195,7 +195,7 @@ impl ProxyError {
     }
 
     fn page(self, for_key: bool) -> String {
-        // Reload at once if the request has waited for a backend. The reload waits too, so it does not spin.
+        // These errors follow a wait for the backend, so a key's page can reload at once without a busy loop.
         let was_held = matches!(
             self,
             Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController

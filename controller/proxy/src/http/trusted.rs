@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 /// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
     let read = || {
-        // Parse by hand, since `IpNet` would refuse a single address.
+        // Split off the prefix length by hand, since `IpNet`'s parser rejects an address without one.
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
         let single = IpNet::from(address);

@@ -17,8 +17,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// The first interval between checks whether a half-closed client has sent a reset. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The longest interval between checks. If the FIN comes during a response, no probe can be sent, and the
-/// client counts as gone once the response has been idle for this long.
+/// The longest interval between checks whether a half-closed client has left. A client that half-closes
+/// during a response cannot be probed, so it counts as gone once that response has been idle for this long.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Counts the requests on one connection by reference counting: each request holds a clone.
@@ -28,8 +28,8 @@ pub(crate) struct Requests {
     pub(crate) unanswered: Arc<()>,
     /// Each request holds a clone until the end of its response's body.
     pub(crate) unfinished: Arc<()>,
-    /// Set if the client would take a FIN as confirmation that its write was saved. Unless the response is
-    /// completed, the connection then ends with a reset, even if the proxy is killed. Also set when a
+    /// Whether the connection must end with a TCP reset unless its response completes, even if the proxy is
+    /// killed. Set if the client would take a FIN as confirmation that its write was saved, and when a
     /// response is aborted because saving the backend's files has failed.
     pub(crate) must_reset: Arc<AtomicBool>,
 }
@@ -40,7 +40,7 @@ impl Requests {
         Self::any(&self.unfinished)
     }
 
-    /// Returns whether any request holds `count`. The connection and its service hold the first two clones.
+    /// Returns whether a request holds a clone of `count`, beyond the two of the connection and its service.
     fn any(count: &Arc<()>) -> bool {
         Arc::strong_count(count) > 2
     }
@@ -167,8 +167,8 @@ impl AsyncWrite for HalfClose {
         self.stream.is_write_vectored()
     }
 
-    /// Sends the probe byte if needed. hyper flushes only after writing all it has buffered, so if a request
-    /// is unanswered here, the next byte is the first of a response.
+    /// Flushes, first probing a half-closed client with the `H` of its pending `HTTP/` response. That is safe
+    /// here, since hyper flushes only once its buffer is written, so the next byte starts a response.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if let Some(closed) = &mut this.closed

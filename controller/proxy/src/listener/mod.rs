@@ -40,8 +40,8 @@ const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// It also limits how many small DATA frames h2 buffers. h2 charges each frame 256 bytes minus its length,
 /// against half of this window. That leaves room for one stream's whole window in frames of 8 bytes.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
-/// Limits the HTTP/2 streams that a client resets before they are accepted. One poll cannot read this many.
-/// Also limits the streams that the proxy resets on errors, such as data sent long after a refusal.
+/// Limits the HTTP/2 streams that a client resets before the proxy accepts them, to more than one poll can
+/// read. Also limits the streams that the proxy resets for errors, such as data sent long after a refusal.
 const RESETS_MAX: usize = 8_192;
 /// Pause after a failed accept, to let file descriptors become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -56,7 +56,7 @@ const BUSY_POLL: Duration = Duration::from_millis(200);
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
-    // Count this loop as unfinished work, so that a restart does not miss the last accepted connection.
+    // Make a restart wait for this accept loop, so that it cannot miss a connection that was just accepted.
     let _accepting = proxy.wind_down.later.token();
     let mut complained: Option<Instant> = None;
     let mut complain = |problem: &dyn std::fmt::Display| {
@@ -192,7 +192,7 @@ async fn serve_http1(accepted: Accepted, stream: Stream<Socket>) -> Result<(), C
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
-    // On shutdown, wait before closing, since an earlier response has promised to keep the connection alive.
+    // On shutdown, keep an idle connection open briefly, since the client may be sending its next request.
     let lingered = async {
         proxy.wind_down.begun.cancelled().await;
         while requests.is_busy() {

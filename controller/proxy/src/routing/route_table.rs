@@ -74,7 +74,6 @@ pub(crate) enum Lookup {
     Known(Arc<Route>),
     /// The lookup is pending on this channel. The caller must call [`Routes::leave`] after dropping it.
     Awaited(Arc<Answer>),
-    /// Too many lookups are pending.
     TooMany,
 }
 
@@ -368,7 +367,6 @@ impl Routes {
         self.backends.values().cloned().collect()
     }
 
-    /// Returns the number of cached routes and of pending lookups.
     pub(crate) fn counts(&self) -> (usize, usize) {
         (self.known.len(), self.awaited.len())
     }

@@ -28,8 +28,8 @@ pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
     used >= max - max / 4
 }
 
-/// Per-key fair shares of the request slots. Unlike the `Shares` type of controllers and drones, it lets a
-/// new request displace a waiting one, and takes no lock for a request whose route is cached.
+/// Divides the proxy's request slots fairly among keys. It does not reuse the controllers' and drones'
+/// `Shares` type, since a new request must be able to displace a waiting one, and cached routes need no lock.
 #[derive(Debug)]
 pub(crate) struct RequestSlots {
     /// The bound on client connections, on waiting requests, and on requests in progress.
@@ -70,7 +70,7 @@ impl RequestSlots {
         }
     }
 
-    /// Returns whether to close the connection after `status`. If connections are scarce, any error does.
+    /// Returns true if the response `status` is an error and connections are scarce, so this one must close.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
         status.as_u16() >= 400 && self.lacks_connections()
     }
@@ -82,8 +82,8 @@ impl RequestSlots {
 
     /// Takes a slot to wait for a route. If `host` has used up its share, its oldest request is displaced.
     ///
-    /// Connection tokens do not reveal their backend, so their requests all count as one host. The route of a
-    /// ready backend still arrives long before its request would be displaced.
+    /// All requests to `/TOKEN/` URLs count as one host, since a token does not reveal its backend. That does
+    /// not starve a ready backend, whose route arrives long before its request would be displaced.
     pub(crate) fn wait<'a>(&'a self, host: &'a str, routes_are_scarce: bool) -> Option<WaitSlot<'a>> {
         let waiters = &mut *self.waiters.lock();
         let held = waiters.by_host.get(host).map_or(0, BTreeMap::len);

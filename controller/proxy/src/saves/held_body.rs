@@ -23,8 +23,8 @@ const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) enum Pace {
     /// Delay the save by [`SMALL_BODY_WITHIN`] and [`TRICKLE_PAUSE`], so that one save covers more pieces.
     Batched,
-    /// Request the save at once. Used with `save: always`, where any delay would also hit responses that
-    /// follow no write. Only the head of a body with a known length waits for [`SMALL_BODY_WITHIN`].
+    /// Request the save at once. Used with `save: always`, where a delay would also slow down read-only
+    /// requests. As an exception, the head of a response of known length waits up to [`SMALL_BODY_WITHIN`].
     Prompt,
 }
 
@@ -43,7 +43,6 @@ pub(crate) struct HeldBody<B> {
     body: B,
     has_ended: bool,
     gate: Gate<Piece>,
-    /// Bytes of the body that are buffered in the [`Gate`].
     held_bytes: u64,
     pace: Pace,
     /// The [`TRICKLE_PAUSE`] timer, started when the body last requested a save.

@@ -180,7 +180,7 @@ impl Saves {
         if let Some(PendingSave { writer, waits, .. }) = queue.in_flight.remove(id) {
             waits.send_replace(saved);
             if queue.next.get(&writer).is_some_and(Waits::is_closed) {
-                // Nothing waits for a further save, so the task that sends save requests need not wake.
+                // No response waits for another save of this backend, so drop its entry and request none.
                 queue.next.remove(&writer);
             } else {
                 queue.due.push(writer);

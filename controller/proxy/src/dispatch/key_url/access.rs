@@ -22,12 +22,12 @@ const SWITCH: &str = "holdfast-switch";
 /// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Forward the request from any origin. Its token is in the query or a header, so it is not a cookie that
-    /// the browser added by itself.
+    /// Forward the request, whose token is in the query or a header. Any origin may send it, since a browser
+    /// never adds such a token by itself, as it does a cookie.
     Bearer,
     /// Forward the request, whose token is in the login cookie.
     Cookie,
-    /// Serve a page that repeats a navigation, since a service worker has hidden which page caused it.
+    /// Serve a page that repeats the navigation, because a service worker relayed it and hid its initiator.
     Resume,
     /// Handle a CORS preflight that has the token in its query.
     Preflight,

@@ -78,10 +78,11 @@ impl Exchange<'_> {
         Ok(response)
     }
 
-    /// Responds to a navigation whose origin a service worker has hidden. The response is a page that repeats
-    /// the navigation from the key's own origin. Its status is 409, which service workers do not cache.
+    /// Responds to a navigation whose initiator a service worker has hidden. Serves a page that repeats the
+    /// navigation from the key's own origin, with status 409 so that service workers do not cache it.
     async fn resume(&self) -> Result<Response<Bytes>, ProxyError> {
-        // A request without `Referer` may come from the application itself, in an allowed origin's frame.
+        // If a same-origin request has no `Referer`, let the token's allowed origins frame the page, since
+        // the application itself may have sent the request from such a frame.
         let is_anonymous = sender::is_anonymous(self.parts);
         let framers =
             if is_anonymous { self.check(&self.access.token).await?.allowed_origins } else { Vec::new() };

@@ -76,7 +76,6 @@ pub(crate) async fn answer(context: RequestContext<'_>, mut parts: Parts, body: 
 pub(crate) struct KeyRoute {
     question: String,
     route: Arc<Route>,
-    /// The number of backends tried so far.
     tried: usize,
     until: Instant,
 }
@@ -125,7 +124,7 @@ async fn deliver(
         if left().is_zero() {
             return Err(ProxyError::NotReplaced);
         }
-        // Limit the backends tried. If this one is ending, count its successor, which the next lookup starts.
+        // Give up beyond `BACKENDS_MAX`. If this backend is terminating, count its replacement already.
         if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
             return Err(ProxyError::Exited);
         }
@@ -137,7 +136,8 @@ async fn deliver(
     }
 }
 
-/// Waits for the key's route. Counts each backend other than `last` in `tried`, even if it exits at once.
+/// Waits for the route to the key's backend, retrying if the backend exits while it starts. Increments
+/// `tried` for each lookup that does not lead to the backend `last` again.
 async fn next_route(
     proxy: &Proxy,
     question: &str,

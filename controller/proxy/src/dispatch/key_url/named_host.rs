@@ -13,8 +13,8 @@ use hyper::http::request::Parts;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a request for `/ready` waits to learn whether its host name belongs to a key. If not, it is a
-/// load balancer's health check, which can use any host name.
+/// How long a request for `/ready` waits for the lookup of its host name. Unless the host turns out to be a
+/// key's, the proxy answers the request itself, since a load balancer's health check can use any host name.
 const READY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) enum NamedHost {

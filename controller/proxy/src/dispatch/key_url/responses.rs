@@ -86,7 +86,7 @@ pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &
         (header::VARY, HeaderValue::from_static(vary)),
         (header::CONTENT_SECURITY_POLICY, frame_ancestors(allowed)),
     ] {
-        // Add a header to a 304 only if the backend sent it, or it would replace the backend's cached values.
+        // On a 304, only extend a header that the backend sent. Ours alone would replace the cached one.
         if !is_update || headers.contains_key(&name) {
             headers.append(name, value);
         }

@@ -66,7 +66,7 @@ pub(super) fn may_use_cookie(parts: &Parts, origin: &str) -> bool {
 fn can_trust_sender(parts: &Parts, origin: &str) -> bool {
     let referer = parts.headers.get(header::REFERER).and_then(|referer| referer.to_str().ok());
     let is_like_chromium = has(parts, "sec-fetch-mode", "navigate") && has(parts, "sec-fetch-dest", "empty");
-    // Accept the login page's cookie in place of `Referer`, or a browser without one could never log in.
+    // Accept the login page's cookie instead of `Referer`, so that browsers that omit `Referer` can log in.
     let follows_page = is_anonymous(parts) && cookie::read(&parts.headers, cookie::PAGE).is_some();
     referer.and_then(|referer| referer.strip_prefix(origin)).is_some_and(|path| path.starts_with('/'))
         || (is_like_chromium && !parts.headers.contains_key("sec-purpose"))
