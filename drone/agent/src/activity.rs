@@ -147,7 +147,8 @@ impl Tracker {
                 // Count the backend as active until now: a connection may have closed at any time since the
                 // previous poll, or been missed by a failed poll.
                 _ if seen.open > 0 || was_open || was_unseen => Some(now_ms),
-                // Ignore connections from before the first poll: readiness probes or the port's last user.
+                // Ignore connections closed before the first poll, which were readiness probes or belonged to
+                // the port's previous user.
                 Some(ago_ms) => {
                     let ago_ms = i64::try_from(ago_ms).unwrap_or(i64::MAX);
                     Some(now_ms.saturating_sub(ago_ms)).filter(|at_ms| *at_ms > watched.first_seen_ms)

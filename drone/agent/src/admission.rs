@@ -107,7 +107,7 @@ impl Admission {
         self.accepted.contains(backend)
     }
 
-    /// Remembers a failed spawn's id for longer, since it may have left no directory to reveal a duplicate.
+    /// Remembers a failed spawn's id until no duplicate can start, since it may have left no trace on disk.
     pub fn gave_up(&mut self, backend: &str, lease: Option<LeaseConfig>, now_ms: i64) {
         self.accepted.insert(backend.to_owned(), latest_soft_terminate_at(lease, now_ms));
     }
@@ -139,8 +139,8 @@ impl Admission {
     }
 }
 
-/// Returns true if the deadlines fit this process's clock: they are ordered, and count from a past moment.
-/// That may precede the process's start, since a resent spawn counts from its key's acquisition.
+/// Returns true if the deadlines are in order, and imply that the key was acquired no later than `now_ms`.
+/// That time may precede this process's start, since a resent spawn's deadlines count from the acquisition.
 fn has_valid_deadlines(deadlines: Deadlines, lease: Option<LeaseConfig>, now_ms: i64) -> bool {
     let acquired_at =
         |lease: LeaseConfig| deadlines.hard_terminate_at.saturating_sub_unsigned(lease.hard_terminate_ms);

@@ -149,7 +149,6 @@ impl Observation {
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// States to report, in order.
     pub states: Vec<BackendState>,
     /// The kind of termination that the guard must begin, if any.
     pub end: Option<TerminationKind>,
@@ -166,7 +165,6 @@ struct End {
 #[derive(Debug)]
 pub struct Lifecycle {
     address: SocketAddr,
-    /// The last reported status.
     status: BackendStatus,
     /// The last status before termination began.
     status_alive: BackendStatus,

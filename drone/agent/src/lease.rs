@@ -33,7 +33,7 @@ use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A renewal is retried after the time from `renew_at` to the soft deadline, divided by this.
+/// The number of retry intervals that fit between a lease's `renew_at` and its soft deadline.
 pub const RENEW_RETRY_PARTS: i64 = 5;
 pub const RENEW_RETRY_MS_MIN: i64 = 50;
 pub const RENEW_RETRY_MS_MAX: i64 = 2_000;
@@ -89,7 +89,7 @@ struct Lease {
     ask_at: i64,
     /// The `local_time` of the first and the last renewal request since the deadlines last changed.
     asked: Option<(i64, i64)>,
-    /// The value of `asked` for the previous deadlines, kept to recognise late responses to their retries.
+    /// The previous value of `asked`, kept to recognise late responses to retries of an applied renewal.
     answered: Option<(i64, i64)>,
 }
 
@@ -196,7 +196,7 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
-            // The request went out early, in a batch. Retry when this key is due, when it may succeed.
+            // The renewal was requested early, in a batch. Retry once it is due, when it may succeed.
             RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
                 lease.ask_at = lease.deadlines.renew_at;
                 None
@@ -222,7 +222,8 @@ impl LeaseKeeper {
         duty
     }
 
-    /// Records a termination that the lease did not cause. A kill stops renewals. The deadlines still apply.
+    /// Records that a backend is terminating for a reason other than its lease. A hard termination stops its
+    /// renewals. Its deadlines still apply.
     pub fn ending(&mut self, backend: &str, kind: TerminationKind) {
         if let Some(lease) = self.leases.get_mut(backend) {
             lease.phase = match (lease.phase, kind) {

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 pub const RESEND_MS: i64 = 2_000;
 /// How long states below `ready` are held back, so that they can be batched with later ones.
 pub const HOLD_MS: i64 = 50;
-/// The queue length at which new spawns are deferred. It allows eight status reports for each backend.
+/// The number of unacknowledged reports at which the drone defers new spawns: eight for each backend.
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
 pub const IN_FLIGHT_MAX: usize = 512;
 /// Limit on the number of reports that are resent per [`RESEND_MS`].

@@ -60,7 +60,7 @@ pub(super) struct Backend {
     pub(super) lease: Option<LeaseConfig>,
     /// The backend's run options, which are the defaults until its journal record is known.
     pub(super) options: RunOptions,
-    /// The backend's key, while spawns for the same key have to wait for this backend.
+    /// The namespace and name of the backend's key, set while new spawns of that key wait for this backend.
     pub(super) delays: Option<(String, String)>,
     /// The desired state last sent to the runtime.
     pub(super) desired: Option<Desired>,

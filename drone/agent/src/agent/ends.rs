@@ -8,7 +8,6 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use tracing::{debug, warn};
 
 impl Agent {
-    /// Handles a controller's request to terminate a backend.
     pub(super) fn terminate(
         &mut self,
         action_id: String,
@@ -47,8 +46,8 @@ impl Agent {
         self.note_end(id, kind, reason, end.kill_at);
     }
 
-    /// Softly terminates a backend that has failed its liveness check. Clients have no [`TerminationReason`]
-    /// for that, so `problem` becomes the message.
+    /// Gracefully terminates a backend that has failed its liveness check. No [`TerminationReason`] exists
+    /// for that, so it reports an internal error with `problem` as the message.
     pub(super) fn not_live(&mut self, id: &str, problem: String, now: i64) {
         let watched = self.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
         if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem)) {
@@ -82,7 +81,7 @@ impl Agent {
         let Some(kind) = kind else {
             warn!(backend = id, "cannot persist the termination: acknowledging it once it is carried out");
             if self.stopping.is_some() {
-                // Order SIGTERM now, since no controller would resend this termination to the next drone.
+                // Send SIGTERM without more draining, since the next drone will not know of this termination.
                 self.finish_drain(id, now);
             }
             return;

@@ -18,7 +18,6 @@ impl Agent {
         self.unread += 1;
     }
 
-    /// Handles the result of reading a backend's directory.
     pub(super) fn looked(&mut self, id: &str, judged: Option<Judged>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Unread) {
@@ -193,7 +192,6 @@ impl Agent {
         }
     }
 
-    /// Handles the timeout of a backend's current phase.
     pub(super) fn timer_fired(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         match &backend.phase {
@@ -210,7 +208,7 @@ impl Agent {
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });
             }
-            // The key has expired, so stop deferring its spawns: other drones may already start its backends.
+            // The backend's key has expired, so stop deferring new spawns of it, which any drone may now get.
             Phase::Ending => self.confirmed(id),
             Phase::Watched => self.await_guard(id, now),
             Phase::Over => {}
@@ -224,7 +222,7 @@ impl Agent {
             EndNow::Soft { kill_boot_ms } => (TerminationKind::Soft, self.clock.of_boot_ms(kill_boot_ms)),
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
-        // Ignore the lease of a cluster that the drone is moving to, which does not apply to this backend.
+        // While the drone moves to another cluster, ignore the lease timing, which is the new cluster's.
         let lease = if self.cluster.moving_to.is_none() { self.lease_of(id) } else { None };
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(lease);
         let Some(backend) = self.backends.get_mut(id) else { return };

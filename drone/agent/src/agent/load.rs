@@ -14,7 +14,6 @@ pub struct Load {
 }
 
 impl Agent {
-    /// Computes the drone's load by scanning all backends.
     pub fn load(&self, now: i64) -> Load {
         let mut backends = BTreeMap::new();
         for (_, backend) in self.backends.iter().filter(|(_, backend)| backend.is_alive()) {

@@ -143,7 +143,6 @@ pub struct Agent {
     found_at_start: BTreeSet<String>,
     /// When each backend's current phase times out.
     timers: Schedule<String>,
-    /// The number of backends that have not ended.
     alive: usize,
     /// The number of backend directories, found at startup, that have not been read yet.
     unread: usize,
@@ -423,7 +422,7 @@ impl Agent {
     /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // The leader starts kept keys and alarms only as fast as drones report `waiting`, so report at once.
+        // The leader paces the starts that it initiates by their `waiting` reports, so do not batch those.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();
@@ -511,7 +510,8 @@ impl Agent {
             self.watch_connections(id);
         }
         if failed || (exited && !ends_softly) {
-            // Stop renewing the key, except in a soft termination, which needs it for the grace period.
+            // The backend has failed or exited, so stop renewing its key. After an exit during a soft
+            // termination, renewals continue, since the grace period needs the key.
             self.keeper.ending(id, TerminationKind::Hard);
         }
         if gone {

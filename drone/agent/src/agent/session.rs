@@ -30,8 +30,8 @@ struct Page {
 }
 
 impl Agent {
-    /// Returns a digest of the backend list, which lets a new session skip sending the list. Returns `None`
-    /// while the drone accepts no spawns, since such a session would be sent spawns at once.
+    /// Returns a digest of the backend list, with which a new session can skip sending the list. Returns
+    /// `None` while the drone accepts no spawns, since a controller sends spawns once a digest matches.
     pub fn backends_digest(&self) -> Option<BackendsDigest> {
         (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
@@ -47,7 +47,6 @@ impl Agent {
         self.backends.remove(id).inspect(|_| self.digest = self.digest.without(id))
     }
 
-    /// Begins a session after a controller has answered the handshake.
     pub(super) fn connected(&mut self, session: u64, handshake: ControllerHandshake, now: i64) {
         if session <= self.newest_session {
             return;

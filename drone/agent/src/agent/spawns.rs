@@ -13,8 +13,8 @@ use tracing::{debug, info, warn};
 
 /// Limit on backends that may be running or have an unacknowledged end. Further spawns are deferred.
 pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
-/// How long a failed write of a spawn's record is retried. It allows only one more attempt: a request may be
-/// waiting, and another drone can serve it once the failure is reported.
+/// How long to retry a failed write of a backend's journal. This allows only one retry, because a client may
+/// be waiting, and another drone can start the backend once the failure is reported.
 const CREATE_MS_MAX: i64 = RETRY_MS;
 /// The message of a backend that was told to terminate before its spawn was accepted.
 const EARLY_END_MESSAGE: &str = "its end was asked for before it came";
@@ -45,7 +45,7 @@ impl Agent {
                 }
                 // Do not acknowledge the spawn: it is unknown whether it started the backend found on disk.
                 Phase::Unread | Phase::Unreported => {}
-                // The `terminated` report acknowledges the spawn. A plain ack would leave the key to expire.
+                // Send no ack, which would not free the key. The `terminated` report acknowledges the spawn.
                 Phase::Over => {}
                 Phase::Ending if backend.lifecycle.is_none() => {}
                 _ => self.acknowledge(action_id),
@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         if self.stopping.is_some() {
-            // Ignore the spawn, which is resent or expires. A refusal would be forgotten at the restart.
+            // Ignore the spawn, so that it is resent or expires. A restart would forget a refusal.
             debug!(backend = id, "spawn ignored: this drone is stopping");
             return;
         }
@@ -143,7 +143,7 @@ impl Agent {
     }
 
     /// Reports a backend as terminated if this machine has no trace of it, since its spawn may never be
-    /// resent. The backend must never have reported a state, or it may have run and lost its directory.
+    /// resent. Only for a backend that never reported a state: any other may have run and lost its directory.
     pub(super) fn end_unseen(&mut self, id: &str, token: u64, reason: TerminationReason, now: i64) {
         let has_trace = self.backends.contains(id)
             || self.admission.has_accepted(id)
@@ -218,7 +218,7 @@ impl Agent {
                     backend = id,
                     "not started: duplicate spawn, since the backend's directory or guard exists"
                 );
-                // Only acknowledge the spawn: the earlier backend's end was reported, or cannot be known.
+                // Only acknowledge: the original backend's end was already reported, or cannot be known.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
                 }

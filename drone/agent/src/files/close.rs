@@ -15,8 +15,8 @@ use std::time::Instant;
 
 const IN_USE: Failure = Failure::NotYet("the key's backend may still be running");
 
-/// The next step in closing a working copy. No backend uses the copy in `Compare` and later steps, or in a
-/// step that holds a `SavePlan`.
+/// The next step in closing a working copy. From `Compare` on, and in any step that holds a `SavePlan`, the
+/// copy's last backend is known to be gone.
 #[derive(Default)]
 enum ClosePhase {
     #[default]
@@ -105,7 +105,8 @@ impl WorkingCopyClose {
             }
             (CloseUnused(review, verdict), Ok(_)) => self.close_unused(copy, review, verdict?.is_some()),
             (Reopen(review), Ok(_)) => {
-                // An up-to-date files record is reopened only to replace its damaged last save.
+                // A record of the current epoch is reopened only to replace a damaged save, which must wait
+                // until no backend holds the key.
                 if review.logged.is_current() && review.logged.held_by.is_some() {
                     return Err(Failure::NotYet("the damaged save is replaced once the key is free"));
                 }
@@ -139,8 +140,8 @@ impl WorkingCopyClose {
                 copy.vacate().final_save = FinalSave::Due;
                 Err(failure)
             }
-            // The save failed, but a test write worked. The store may be nearly full, and then no other drone
-            // would do better, so report `Pending`, which keeps the key here.
+            // The save failed but a test write worked, so the store may be nearly full, which no other drone
+            // could fix. Report `Pending` instead of `Failing`, which keeps the key on this drone.
             (ReportProbed(logged, failure), Ok(_)) => self.report(&logged, Pending, failure),
             (ReportProbed(logged, failure), Err(_)) => self.report(&logged, Failing, failure),
             (Finish, Ok(_)) => {
@@ -207,7 +208,7 @@ impl WorkingCopyClose {
         let logged = &review.logged;
         let record = &logged.record;
         let mut effects = Vec::new();
-        // A files record restored from a backup may name this drone although the store has later saves.
+        // If a record restored from a backup shows the files open here, commit any later save in the store.
         let is_open_in_backup = !logged.is_current() && review.is_open_here(copy);
         if is_open_in_backup && let Some(save) = review.outdating_head() {
             effects.push(logged.apply(FilesChange::Commit { parent: record.head_id(), save }));
@@ -292,7 +293,7 @@ fn plan_without_controller(copy: &WorkingCopy) -> Option<SavePlan> {
     (!is_uploaded && facts.boot_id == copy.boot.id && facts.data_id == copy.boot.data_id).then(|| SavePlan {
         tenant: Tenant { cluster_id: None, epoch: generation.epoch },
         generation,
-        // Take the later of the base save on disk and the last commit, since the base may be deleted by now.
+        // Prefer the last committed save to an older base in the metadata file, which may have been deleted.
         parent: facts.base.max(copy.last_committed),
         reuses: copy.last_committed >= facts.base,
         format: SaveFormat::V1,

@@ -20,7 +20,7 @@ pub enum FilesEffect {
     Read,
     /// Reads the record like `Read`, but with a short timeout.
     ReadBriefly,
-    /// Reads the record before a write to the key's files. Fails unless this cluster owns the store.
+    /// Reads the record of the key's files ahead of a write, and fails unless this cluster owns the store.
     ReadOwned,
     /// Proposes a change of the files record in the given epoch. Yields `Logged` even if it is refused.
     Propose(u64, FilesChange),
@@ -95,7 +95,7 @@ impl From<Logged> for FilesEvent {
     }
 }
 
-/// The cluster for which the drone uses the store. If its id is unknown, the store's epoch identifies it.
+/// The cluster on whose behalf the drone uses the store: identified by its id if known, or else by `epoch`.
 #[derive(Debug, Clone)]
 pub struct Tenant {
     pub cluster_id: Option<String>,

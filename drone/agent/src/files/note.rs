@@ -5,7 +5,7 @@ use holdfast_types::files::{Generation, Note, SaveId};
 use serde::{Deserialize, Serialize};
 use std::time::Instant;
 
-/// The metadata file's format version. If a file has none, its `is_synced` is unreliable for an open copy.
+/// The metadata file's format version. In older, unversioned files, an open copy's `is_synced` is unreliable.
 const NOTE_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

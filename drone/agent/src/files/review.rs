@@ -101,16 +101,16 @@ impl Review {
         })
     }
 
-    /// Removes an unusable working copy, and returns the verdict on any that remains. Reports a loss if the
-    /// key's unsaved files are missing here. Call it before any download, which could be mistaken for them.
+    /// Discards an unusable working copy, or else returns its verdict. Reports a loss if the key's unsaved
+    /// files should be on this drone but are not. Call it before any download, which would hide that loss.
     pub(super) fn judge(
         &self,
         copy: &mut WorkingCopy,
     ) -> (Result<Option<WorkingCopyVerdict>>, Vec<FilesEffect>) {
         let logged = &self.logged;
         if self.may_be_torn(copy) && !logged.is_current() {
-            // A restored cluster may not know that this drone had the files. Reopen their record, so that
-            // their loss can be reported.
+            // The copy may be torn by a power loss, and a restored cluster may not know that this drone had
+            // it. Reopen the files record in the current epoch, so that the loss can be reported.
             copy.may_be_open = true;
             return (Err(Failure::Changed), vec![logged.apply(FilesChange::Reopen { head: self.head })]);
         }
@@ -126,7 +126,7 @@ impl Review {
             && verdict == Some(WorkingCopyVerdict::Equal)
             && expects_copy
         {
-            // This drone had closed the files unchanged, but a restored backup shows them open. Close again.
+            // Close the files as unchanged again: a restored backup of their record has undone that close.
             let unchanged = FilesChange::Unchanged { generation: logged.record.generation, head };
             return (Err(Failure::Changed), vec![logged.apply(unchanged)]);
         }

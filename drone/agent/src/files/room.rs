@@ -16,15 +16,16 @@ use std::time::{Duration, Instant};
 const RESERVE_MAX: Usage = Usage { bytes: 1 << 30, files: 100_000 };
 /// Caps the reserve of free space on a disk that a controller may share. Below the cap, a fifth is reserved.
 const SHARED_RESERVE_MAX: Usage = Usage { bytes: 6 << 30, files: 150_000 };
-/// Free space above this fits any save, so the controllers are not told the exact amount.
+/// Free space above this is enough for any save, so the drone reports no exact amount to the controllers.
 const AMPLE: Usage = Usage { bytes: 17 << 30, files: 200_000 };
-/// How long a key that starts over a limit may use twice the limit: `VACUUM` and `git gc` need the room.
+/// How long a key that starts above its size limit may use twice that limit, to run `VACUUM` or `git gc`.
 const CLEAN_UP_TIME: Duration = Duration::from_secs(600);
-/// How much an oversized key may grow beyond its smallest size so far, apart from the cleanup allowance.
+/// How far a key above its size limit may grow beyond its smallest measured size, after [`CLEAN_UP_TIME`].
 const CLEAN_UP_SLACK: Usage = Usage { bytes: 4 << 20, files: 64 };
 /// The pause after measuring a directory's size, as a multiple of the time that the measurement took.
 const COOLDOWN_FACTOR: u32 = 4;
-/// Keys with limits are also measured periodically, since deletions elsewhere can hide their growth.
+/// The shortest interval between periodic measurements of a key that has size limits. They are needed because
+/// deletions elsewhere on the disk can hide the key's growth.
 const INTERVAL_MIN: Duration = Duration::from_secs(30);
 const INTERVAL_FACTOR: u32 = 1_000;
 const AMOUNTS: [fn(Usage) -> u64; 2] = [|usage| usage.bytes, |usage| usage.files];
@@ -68,8 +69,8 @@ impl DiskSpace {
         self.reserve.map(|reserve| reserve / 32)
     }
 
-    /// Returns the space available to downloads if `cached` is evicted. That includes most of the reserve, so
-    /// that a key stopped for its size can return to clean up. Small keys fit even on a nearly full disk.
+    /// Returns the space that downloads may use if `cached` is evicted. It includes most of the reserve, so
+    /// that a key stopped for its size can restart to clean up, and is at least a quarter of the free space.
     pub fn download_room(&self, cached: Usage) -> Usage {
         self.free
             .plus(cached)
@@ -91,10 +92,11 @@ impl DiskSpace {
     }
 }
 
-/// Tracks the disk's free space. Each *round* measures all running keys' growth since a *baseline* round.
+/// Tracks the disk's free space, to stop the backend that is filling it. In each *round*, the growth of all
+/// running keys since a *baseline* round is measured.
 ///
-/// A key's backend is stopped for its growth since free space became critically low. Earlier growth counts
-/// only if the disk is about to be full, and if rounds are frequent enough for that growth to be recent.
+/// Only growth since free space became critically low counts against a backend. Earlier growth counts too if
+/// the disk is about to be full, provided that rounds are frequent enough for that growth to be recent.
 #[derive(Debug, Default)]
 pub struct DiskTrend {
     free: Usage,
@@ -179,7 +181,7 @@ impl KeyLimits {
 #[derive(Debug)]
 pub struct KeyUsage {
     limits: KeyLimits,
-    /// The limits, or more while an oversized directory is cleaned up. `None` until the first measurement.
+    /// The size that the directory may reach: its limits, or more if it began above them. `None` if unknown.
     allowed: Option<Usage>,
     used: Option<Usage>,
     /// The doubled limit of a directory that started oversized, and when that allowance ends.
@@ -221,7 +223,8 @@ impl KeyUsage {
         !self.limits.is_unlimited() && now >= self.not_before && (may_exceed || now >= self.due)
     }
 
-    /// Records a measured size, and returns any reason to stop the backend. `consumed` is as of `began`.
+    /// Records the size `used` from a measurement that started at `began`, when [`DiskTrend::consumed`] was
+    /// `consumed`. Returns the reason to stop the backend if it exceeds its limits.
     pub fn take(&mut self, used: Usage, consumed: Usage, began: Instant, now: Instant) -> Option<String> {
         self.used = Some(used);
         self.at_baseline.get_or_insert(used);

@@ -29,15 +29,15 @@ const AWAITED_COOLDOWN_FACTOR_MAX: u32 = 4;
 /// An IO action of a saver. Each yields [`FilesEvent::Done`] unless its comment names another event.
 #[derive(Debug)]
 pub enum SaverEffect {
-    /// An effect that starts and final saves use too. Yields that effect's event.
+    /// An effect that is shared with the other operations on a working copy. Yields that effect's event.
     Common(FilesEffect),
-    /// Waits until `not_before`, and then for a save request or until `due`. The requests that have arrived
-    /// join this save pass. Yields an `Answer`: whether there are any.
+    /// Waits until `not_before`, and then until a save is requested or `due` is reached. Assigns all pending
+    /// requests to this save pass, and yields an `Answer`: whether there are any.
     AwaitJobs { not_before: Instant, due: Instant },
     /// Yields an `Answer`: whether the working copy may have changed since it was last captured for a save.
     Scan { is_exact: bool },
-    /// Schedules a file system sync instead of waiting for the kernel's writeback. An idle backend's working
-    /// copy then still equals its last save after a power loss. The copy is not marked as synced.
+    /// Schedules a file system sync, so that an idle backend's working copy still equals its last save after
+    /// a power loss. Does not mark the copy as synced.
     Flush,
     /// Waits for an upload that an earlier backend left running.
     JoinEarlierUpload,
@@ -88,9 +88,8 @@ pub struct Saver {
     is_damaged: bool,
     /// A file system sync has been requested since the files last changed.
     is_flushed: bool,
-    /// The working copy's `may_be_unchanged` before this upload. Restored if the upload writes nothing.
+    /// The value of `WorkingCopy::may_be_unchanged` before this upload, restored if nothing is written.
     was_unchanged: bool,
-    /// The number of consecutive failed save passes.
     failures: u32,
 }
 
@@ -217,7 +216,7 @@ impl Saver {
                 (Respond(Ok(())), vec![SaverEffect::NoteCommit(save)])
             }
             Respond(result) => self.respond(copy, result, now),
-            // Report `Pending` rather than `Failing`: the key is held, so no other drone could take over.
+            // Report the failed save as `Pending`, not `Failing`: no other drone can take over a held key.
             Report(failure) => {
                 let logged = event.logged()?;
                 let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 /// How long a start waits for other drones, in ttls of its key. Taking over from a failing drone takes 1 ttl.
 const TIMEOUT_TTLS: u32 = 3;
-/// The shortest timeout of a start. Taking the files from a failing drone needs a minute, and after a cluster
-/// takes over a store, its drones have one ttl to list their unsaved files.
+/// The minimum timeout for preparing a key's files. Taking them from a failing drone needs a minute. After a
+/// cluster takes over a store, a start also waits up to one ttl for drones to report unsaved files.
 const TIMEOUT_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
@@ -27,7 +27,7 @@ pub struct Prepared {
     pub has_lost_home: bool,
     /// The time that the files date from, if a lost drone or a restore has rolled them back.
     pub as_of_ms: Option<u64>,
-    /// The working copy equals the last save, and the files record needs no commit.
+    /// The working copy equals the key's last save, and no recorded problem calls for a new save.
     pub is_saved: bool,
     /// A write of the previous backend may still be in flight.
     pub has_stray_writer: bool,
@@ -45,7 +45,7 @@ enum StartPhase {
     Verify(Review),
     Judge(Review),
     Fetch(Review, Result<Option<WorkingCopyVerdict>>),
-    /// Mark the files as open in the Raft log. The flag is true if this drone's unsaved copy is continued.
+    /// Mark the files as open in the Raft log. The flag means that this drone's unsaved copy is resumed.
     Open(Review, bool),
     CheckVerdict(Review),
     OpenNote(Box<Logged>),
@@ -171,7 +171,7 @@ impl WorkingCopyStart {
         }
     }
 
-    /// Downloads a working copy if the key has none, and does the checks that precede opening the record.
+    /// Downloads a working copy if the key has none, and runs the checks before its files are marked open.
     fn fetch(
         &mut self,
         copy: &WorkingCopy,
@@ -230,11 +230,11 @@ impl WorkingCopyStart {
     }
 }
 
-/// Fails unless the reply to an `Open` shows the files open for this generation, on top of the save `head`.
+/// Fails unless the controller's reply `after` shows the key's files open for `generation` at save `head`.
 fn check_opened(after: &Logged, generation: Generation, head: Option<Save>) -> Result<()> {
     let record = &after.record;
     Err(match after.log.verdict {
-        // Compare `head` too: a delayed earlier attempt also yields `Done`, but may have opened another save.
+        // Check `head` too, since a delayed earlier `Open` may have opened the files at a different save.
         Verdict::Done if record.generation == generation && record.head == head => return Ok(()),
         Verdict::Done | Verdict::Changed => Failure::Changed,
         Verdict::Wait => NEWER_FILES,

@@ -31,7 +31,7 @@ pub(super) struct Vacancy {
     /// Whether a file was still open for writing after the backend's end. `None` until checked.
     pub(super) has_stray_writer: Option<bool>,
     pub(super) final_save: FinalSave,
-    /// The store's epoch and the files record for which the working copy was found to need no more work.
+    /// The store's epoch and the key's files record as of the last successful close of the working copy.
     pub(super) settled: Option<(u64, FilesRecord)>,
 }
 
@@ -126,7 +126,8 @@ impl WorkingCopy {
         }
     }
 
-    /// Handles files that the Raft log lists as open or damaged here. Returns true if they need closing.
+    /// Handles a key whose files the Raft log lists as open or damaged on this drone. Returns true if they
+    /// must be closed, because the record has changed since they last were.
     pub fn handle_listed(&mut self, epoch: u64, record: &FilesRecord) -> bool {
         let is_news = !self.is_settled(epoch, record);
         self.may_be_open |= is_news;
@@ -156,8 +157,8 @@ impl WorkingCopy {
         *self.last_attempt.insert(id)
     }
 
-    /// Returns true if `head` is a later save of this working copy that this process does not remember
-    /// making. The copy's metadata, or the whole machine with its memory, must then have been rolled back.
+    /// Returns true if the store's save `head` came from this working copy, but this process has no memory of
+    /// making it. That proves a rollback of the copy's metadata, or of the whole machine from a snapshot.
     pub(super) fn has_forgotten(&self, head: Option<Save>) -> bool {
         let (Some(head), Some(own), Some(note)) = (head, &self.own_saves, &self.note) else { return false };
         matches!(head.kind, SaveKind::Running | SaveKind::End)
@@ -216,7 +217,7 @@ impl WorkingCopy {
 
     /// Returns true if a cluster that takes over the store must wait for this drone to report unsaved files.
     pub fn delays_take_over(&self, epoch: u64) -> bool {
-        // `may_be_open` counts too: a start from an earlier epoch may be about to mark the copy as open.
+        // If the copy is not open, use `may_be_open`: a start from an earlier epoch may be about to open it.
         !self.awaits_operator && self.opened().map_or(self.may_be_open, |opened| opened.epoch != epoch)
     }
 
