@@ -38,7 +38,7 @@ struct Attached {
     egress_lists: BTreeMap<u32, Vec<Destination>>,
 }
 
-/// The backends' addresses and links. Only the `attached` lock is held during calls to the kernel.
+/// The backends' addresses and links. Of its locks, only `attached` is ever held during a kernel call.
 #[derive(Debug)]
 pub struct Backends {
     layout: Layout,

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::process::{Command, Output};
 
-/// Runs a command like [`Command::output`], with its standard streams already set. The drone supplies this,
-/// because it reaps every child that it does not know.
+/// Runs a command like [`Command::output`], with its standard streams already set. The drone supplies this
+/// function, since it would reap as an orphan any child process that it has not registered.
 pub type RunCommand = fn(&mut Command) -> io::Result<Output>;
 
 #[derive(Debug, Clone)]

@@ -21,8 +21,8 @@ const MTU: u32 = 1280;
 const ATTEMPTS: u32 = 12;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns advice if one of `tables`, which deny by default and refused our accept rules, blocks backends.
-/// `source` must be an unused address, and `id` must belong to no drone.
+/// Returns advice if a default-deny nftables table in `tables` blocks backends from the internet. The probe
+/// sends from `source`, an unused address, and names its link after `id`, which no drone may have.
 pub fn problem(run: RunCommand, tables: &[&str], id: u32, source: Ipv4Addr) -> io::Result<Option<String>> {
     // Check for a route by connecting a UDP socket, which sends nothing.
     let has_route =

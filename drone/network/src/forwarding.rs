@@ -46,8 +46,8 @@ pub fn enable_ipv4(link: &Link) -> io::Result<()> {
     Ok(())
 }
 
-/// Enables IPv6 forwarding. That puts every link in router mode, and deletes its advertised routes unless
-/// `accept_ra` is 2, so this sets `accept_ra` first and restores host mode afterwards.
+/// Enables IPv6 forwarding, and then returns the links to host mode. Sets `accept_ra` to 2 meanwhile, or the
+/// kernel would delete the routes that the links learned from router advertisements.
 pub fn enable_ipv6(links: &[Link]) -> io::Result<()> {
     if ipv6()? != Forwarding::Off {
         return Ok(());

@@ -25,7 +25,7 @@ const PREFIX_LENGTHS: RangeInclusive<u8> = 16..=24;
 const USED_PREFIX_LENGTH_MIN: u8 = 8;
 const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd68, 0x6f6c, 0x6466, 0, 0, 0, 0, 0);
 
-/// The settings that a container engine needs for a macvlan network whose frames all go to the router.
+/// The settings of the containers' macvlan network, whose frames all go to the drone's router namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trunk {
     /// The name of the link on the machine.
@@ -115,7 +115,7 @@ impl Layout {
         [53, 54, 55].map(|offset| self.address(offset))
     }
 
-    /// Returns the source addresses for firewall probes: the running drone's, and `check_firewall`'s.
+    /// Returns two source addresses for firewall probes: one for a running drone, one for `check_firewall`.
     pub fn probe_sources(&self) -> [Ipv4Addr; 2] {
         [100, 101].map(|offset| self.address(offset))
     }

@@ -31,7 +31,7 @@ pub struct Machine {
     state: Mutex<TableState>,
     /// The last logged error from adding accept rules, for each kind of firewall.
     firewall_errors: Mutex<BTreeMap<&'static str, String>>,
-    /// The tables that refused our accept rules at the last firewall probe, and the problem that it found.
+    /// The firewall probe's last input (the tables that refused our accept rules) and the problem it found.
     tested_firewall: Mutex<(String, Option<String>)>,
 }
 
@@ -50,7 +50,7 @@ struct TableState {
 #[derive(Debug)]
 struct LoadedTable {
     rule_count: usize,
-    /// The table's nftables handle, once listed. It changes if someone restores a ruleset with stale ports.
+    /// The table's nftables handle, once listed. A new handle reveals that a saved ruleset was restored.
     handle: Option<u64>,
 }
 
@@ -119,7 +119,7 @@ impl Machine {
         })
     }
 
-    /// Adapts the table and the forwarding settings to the machine's links, addresses and resolvers.
+    /// Updates our nftables table and IP forwarding to match the machine's links, addresses and resolvers.
     pub fn follow(&self, addresses: &[LinkAddress], resolvers: &Resolvers) -> io::Result<()> {
         let links = self.links.list()?;
         let facts = self.facts(&links, addresses, resolvers)?;
@@ -250,8 +250,8 @@ impl Machine {
     }
 }
 
-/// Returns routing rules that, like our nftables table, drop forwarded traffic that is not the backends'.
-/// Both are needed: an nftables flush removes the table, and systemd-networkd removes foreign rules.
+/// Returns routing rules that drop forwarded traffic other than the backends'. They duplicate our nftables
+/// table, because a ruleset flush removes that table and systemd-networkd removes others' routing rules.
 fn wanted_blackholes(facts: &MachineFacts, links: &[Link], addresses: &[LinkAddress]) -> BTreeSet<Blackhole> {
     let is_routable_ipv6 = |ip| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6: BTreeSet<u32> =

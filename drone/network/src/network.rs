@@ -55,7 +55,7 @@ pub struct Network {
     backends: Arc<Backends>,
     monitor: Arc<Monitor>,
     machine: Arc<Machine>,
-    /// Detaches released backends and prepares spare namespaces.
+    /// The thread that detaches released backends and prepares spare network namespaces.
     turnover: Worker,
     maintenance: [Worker; 4],
 }

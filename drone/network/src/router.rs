@@ -22,7 +22,7 @@ use std::os::fd::OwnedFd;
 /// The router's end of the link that containers share.
 const TRUNK: &str = "trunk";
 const BACKEND_LINK: &str = "eth0";
-/// One backend's outbound connections may fill a sixteenth of the machine's table of tracked connections.
+/// The size of the machine's conntrack table, divided by this, limits one backend's outbound connections.
 const CONNECTIONS_DIVISOR: u32 = 16;
 const CONNECTIONS_MIN: u32 = 1024;
 
@@ -113,13 +113,13 @@ impl Router {
         self.ensure_veth(machine, &name, UPLINK)?;
         configure_ipv6(&self.layout, &name)?;
         sysctl::set(&format!("ipv4/conf/{name}/forwarding"), "1")?;
-        // Allow `--ip 127.0.0.1` and resolvers on loopback. The router forwards nothing to such addresses.
+        // Allow `--ip 127.0.0.1` and loopback resolvers. Backends' own packets to loopback are not forwarded.
         sysctl::set(&format!("ipv4/conf/{name}/route_localnet"), "1")?;
         let outside = self.layout.machine();
         let gateway = self.layout.gateway();
         let link = self.configure(machine, &name, Some(outside), gateway, Routed::Subnet)?;
-        // Also route the subnet in the `local` table, the only one that precedes all routing rules, even a
-        // VPN's. The route in `main` shows other programs that the subnet is in use.
+        // Add the subnet's route to the `local` table too, which precedes all routing rules, even a VPN's.
+        // The same route in the `main` table shows other programs that the subnet is in use.
         for subnet in self.layout.subnets() {
             let gateway = in_family_of(subnet.addr(), gateway);
             machine.add_route(libc::RT_TABLE_LOCAL, link, gateway.into(), None)?;
@@ -181,7 +181,7 @@ impl Router {
         let gateway = self.layout.gateway();
         let set_up = || {
             BACKEND_SETTINGS.iter().try_for_each(|(name, value)| sysctl::set(name, value))?;
-            // Allows `ping`. In a user namespace that lacks these groups, backends do without it.
+            // Allow `ping`. Ignore the error in a user namespace that does not map all these group ids.
             let _ = sysctl::set("ipv4/ping_group_range", "0 2147483647");
             configure_ipv6(&self.layout, "default")?;
             let links = Links::open()?;

@@ -13,8 +13,8 @@ use std::net::{IpAddr, Ipv6Addr};
 const MTU_MIN: u32 = 1280;
 const MTU_MAX: u32 = 1500;
 
-/// Chooses the subnet, MTU and IPv6 support. `kept` is the subnet of a router left by an earlier drone. The
-/// subnets of links whose names start with `ignored_links` count as free.
+/// Chooses the subnet, MTU and IPv6 support. Reuses `kept`, the subnet of the previous drone's network, if
+/// given. The subnets of links whose names start with `ignored_links` count as free.
 pub fn layout(config: &NetworkConfig, kept: Option<Ipv4Net>, ignored_links: &str) -> io::Result<Layout> {
     if config.ip == Ipv6Addr::LOCALHOST {
         return Err(io::Error::other("the kernel cannot forward from --ip ::1 to a backend: use 127.0.0.1"));

@@ -13,7 +13,7 @@ use tracing::warn;
 const FAILURES_BEFORE_PROBLEM: u32 = 3;
 /// A job that fails after this long has hung, and is reported at once.
 const HANG_MIN: Duration = Duration::from_secs(10);
-/// A slow job pauses this many times as long as it ran, up to [`PAUSE_MAX`], which bounds its share of a CPU.
+/// To bound its CPU use, a job pauses for this multiple of its last run time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 

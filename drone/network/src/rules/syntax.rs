@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-/// Returns the keyword for an address's protocol. The names of sets end with it too.
+/// Returns the nftables keyword for the IP version of `ip`, which is also the suffix of our sets' names.
 pub fn family(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "ip" } else { "ip6" }
 }
