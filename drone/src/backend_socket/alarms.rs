@@ -30,10 +30,10 @@ pub(super) struct BackendAlarm {
     link: Arc<AlarmLink>,
     backend: String,
     token: u64,
-    /// Allows one request at a time, which keeps them in order and leaves room for other backends.
+    /// Limits the backend to one alarm query at a time, to keep their order and be fair to other backends.
     permit: Arc<Semaphore>,
     last_sequence: parking_lot::Mutex<u64>,
-    /// The last alarm that was found due, and when that read began. Locked while a query is in flight.
+    /// The start time and result of the last read that found the alarm due. Locked during [`Self::wait`].
     waiting: Mutex<Option<(Instant, AlarmInfo)>>,
 }
 

@@ -63,14 +63,14 @@ pub trait SavesFiles: Send + Sync {
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
-    /// Saves after an exec command, even if the backend has since ended. The save survives a leader change.
+    /// Saves the key's files after an exec command, even if the backend has ended. Retries across elections.
     fn save_for_command(
         self: Arc<Self>,
         key: KeyConfig,
         token: u64,
     ) -> BoxFuture<'static, Result<(), FilesFailure>>;
 
-    /// Returns a lock whose read guard keeps the key's backend from being paused for a save.
+    /// Returns the lock that callers read-lock to keep the key's backend from being paused for a save.
     fn stop_gate(&self, key: &KeyConfig) -> Arc<RwLock<()>>;
 }
 
@@ -134,8 +134,8 @@ impl BackendSocket {
         })
     }
 
-    /// Binds the socket. A failure is an error only if the backend is allowed to make requests on it
-    /// (`allow`). Connections queue until [`Self::serve`] is called.
+    /// Binds the socket. If that fails, returns an error if the backend's `allow` option grants any request,
+    /// and otherwise `None`. Connections queue until [`Self::serve`] is called.
     pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
         let dir = self.dir();
         match spawn_blocking(move || paths::create(&dir, reach)).await? {
@@ -195,7 +195,7 @@ impl BackendSocket {
         saver.save_for_command(self.key.clone(), self.token).await
     }
 
-    /// Marks the backend as in use for `for_ms`, unless it has itself asked to stay awake longer.
+    /// Keeps the backend from counting as idle for `for_ms`. Never shortens its own request to stay awake.
     pub(crate) async fn note_use(&self, for_ms: i64) {
         let _ = self.services.events.send(Event::InUse { backend: self.backend.clone(), for_ms }).await;
     }

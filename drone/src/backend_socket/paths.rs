@@ -22,11 +22,11 @@ use std::path::{Path, PathBuf};
 pub const SOCKET_NAME: &str = "sock";
 const SOCKET_DIR: &str = "api";
 const AWAKE: &str = "awake";
-/// Prefix of socket directories outside the data directory. `TMPDIR` could be too long or private.
+/// Prefix of socket directories outside the data directory. Ignores `TMPDIR`, which may be long or private.
 const OUTSIDE_PREFIX: &str = "/tmp/holdfast-";
 /// The longest path that fits into `sockaddr_un`.
 const PATH_BYTES_MAX: usize = 107;
-/// Any user may connect, since callers are checked. The sticky bit makes `systemd-tmpfiles` spare the socket.
+/// Mode of the socket: open to all, as callers are checked, and sticky, so that `systemd-tmpfiles` spares it.
 const SOCKET_MODE: u32 = 0o1666;
 const DIR_MODE: u32 = 0o755;
 
@@ -58,7 +58,7 @@ pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
     let is_reached = match reach {
         Reach::Container => true,
         Reach::OwnUser => fits,
-        // Skip the three innermost directories, which the guard recreates in the backend's mount namespace.
+        // Do not check the three innermost directories: the guard recreates them for the backend.
         Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
         Reach::OtherUser => false,
     };

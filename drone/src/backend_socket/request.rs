@@ -22,7 +22,6 @@ pub(super) enum SocketRequest {
     Save,
 }
 
-/// The body of `PUT /awake`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AwakeBody {

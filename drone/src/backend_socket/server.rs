@@ -27,7 +27,7 @@ const REQUESTS_BURST: NonZero<u32> = NonZero::new(400).unwrap();
 /// Size limit of a request head. This is the smallest value that hyper allows.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 const BODY_BYTES_MAX: usize = 4 * 1024;
-/// Timeout for reading a request's head, and again its body. Includes any pause of the backend for a save.
+/// Timeout for reading a request's head, and separately its body. It runs on while a save pauses the backend.
 const SEND_MAX: Duration = Duration::from_secs(10);
 /// Limits on the time and the bytes spent draining a connection after its response.
 const LINGER_MAX: Duration = Duration::from_secs(1);
@@ -107,7 +107,7 @@ pub(super) async fn accept_forever(
 }
 
 async fn check_caller(stream: &UnixStream, members: Arc<Members>) -> Result<(), Refusal> {
-    // A process outside the drone's PID namespace has the id 0, which no process has.
+    // The pid is 0 for a caller outside the drone's PID namespace, and 0 matches no backend's process.
     let pid = stream.peer_cred().map(|peer| peer.pid().unwrap_or(0));
     match run_blocking(&CHECK_THREADS, move || members.include(pid?)).await {
         Ok(true) => Ok(()),

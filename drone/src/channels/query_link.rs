@@ -24,7 +24,7 @@ pub struct QuerySession<R> {
 }
 
 impl<R> QuerySession<R> {
-    /// Sends without blocking. Returns `None` if the session has ended, or has a full queue and will end.
+    /// Queues `message`. Returns `None` if the session has ended, or is about to because its queue is full.
     pub fn send(&self, message: MessageFromDrone) -> Option<()> {
         self.sender.upgrade()?.try_send(message).ok()
     }
@@ -94,7 +94,7 @@ impl<R> QueryLink<R> {
             queries: Arc::clone(&self.queries),
             fastest_reply: Mutex::new(Duration::MAX),
         });
-        // Clear the queries under the watch's lock, so that no query of the new session is cleared with them.
+        // Swap the session and clear the old queries under one lock, so that no new query is cleared too.
         self.session.send_modify(|present| {
             if let Some(previous) = std::mem::replace(present, session.map(Arc::new)) {
                 previous.permits.close();

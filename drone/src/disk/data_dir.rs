@@ -297,7 +297,7 @@ impl BackendsDir {
     }
 }
 
-/// Returns true if a backend's `dir` has neither a guard nor a journal. On an error, it may still be in use.
+/// Returns true if a backend's `dir` has neither a guard nor a journal. Callers treat an error as "in use".
 pub(crate) fn is_over(dir: &Path) -> io::Result<bool> {
     Ok(!has_guard(&dir.join(GUARD_LOG)) && !dir.join(JOURNAL).try_exists()?)
 }

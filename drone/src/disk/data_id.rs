@@ -93,9 +93,9 @@ fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
     same_directory && same_facts && (machine.is_certain() || same_boot)
 }
 
-/// Returns the data id of a locked directory, storing `new` if the old id is invalid here. A failed write is
-/// not fatal, since a drone with a full disk must still supervise its backends. The id is then replaced at
-/// the next start, which only makes keys expire.
+/// Returns the data id of the locked directory `dir`, which becomes `new` if the stored id is invalid here. A
+/// failed write is only logged, since a drone with a full disk must still supervise its backends. The next
+/// start then generates another id, which at worst makes the backends' keys expire.
 pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<String> {
     let before = read(&dir.join(FILE))?;
     let directory = file_id(&fs::metadata(dir.join("backends"))?);

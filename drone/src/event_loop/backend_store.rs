@@ -135,8 +135,8 @@ impl BackendsDir {
         })
     }
 
-    /// Retires the journal of a backend whose end is acknowledged or irrelevant. Not synced: at worst the end
-    /// is reported twice. The end note is removed last, since it applies while the journal exists.
+    /// Renames the journal of a backend whose end needs no more reporting. Without fsync, at worst the end is
+    /// reported twice. Removes the termination request last, since it must outlast the journal.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));

@@ -56,7 +56,7 @@ pub enum EventLoopError {
 
 /// A backend that may be running, tracked until the agent releases it.
 struct Running {
-    /// The key's own lease timing, which determines the cooldown of the backend's port.
+    /// The key's custom lease timing, if any, which extends the delay before the backend's port is reused.
     lease: Option<LeaseConfig>,
     live: Option<LiveCheck>,
     /// The liveness probe task, which runs from readiness until termination begins.
@@ -77,11 +77,11 @@ pub struct EventLoop {
     data_dir: Arc<DataDir>,
     dirs: BackendsDir,
     runtime: Arc<dyn Runtime>,
-    /// Runs backends on `runtime`, with their files.
+    /// Wraps `runtime`, adding the preparation and saving of backends' files, and recovery from panics.
     runner: Supervised,
     events: mpsc::Sender<Event>,
     agent: Agent,
-    /// The effects from the agent's creation, carried out when the loop starts.
+    /// The effects that `Agent::new` returned, which are carried out when the loop starts.
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
@@ -110,7 +110,7 @@ pub struct EventLoop {
     /// Held while old backend directories and output are being removed.
     tidying: Arc<Mutex<()>>,
     files: Option<Arc<FilesKeeper>>,
-    /// Inherited backends not yet handed to the runtime. They may be running even without a guard.
+    /// Locks on the files of inherited backends not yet given to the runtime, which may run even unguarded.
     unexamined: HashMap<String, BackendWatch>,
     is_stopping: bool,
     /// Whether to exit without waiting for final saves. Set by a reload or by a second stop signal.

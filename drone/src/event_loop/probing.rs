@@ -67,7 +67,7 @@ pub(super) async fn pass_on(
 ) {
     let ready = Fuse::terminated();
     tokio::pin!(ready);
-    // Look for connections at the port on this machine, until a backend with its own network names another.
+    // Scan this machine's TCP tables for connections, until an observation names the backend's own namespace.
     let mut target = ScanTarget { pid: None, port: prober.address.port() };
     loop {
         let observation = tokio::select! {

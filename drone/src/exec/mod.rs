@@ -116,7 +116,7 @@ impl Command {
             self.sizes.send_replace(size);
         }
         let until = Instant::now() + POLL_TIMEOUT;
-        // A large payload fails instead of waiting for the lock, so that each command buffers at most one.
+        // Fail a large payload at once if the input is locked, so that a command buffers at most one.
         let locked_by = if given.data.len() > CHUNK_BYTES_MAX { Instant::now() } else { until };
         let mut input = timeout_at(locked_by, self.input.lock()).await.map_err(|_| busy())?;
         let offset_before = input.offset;
@@ -139,7 +139,7 @@ impl Command {
         let until = Instant::now() + POLL_TIMEOUT;
         let mut output = timeout_at(until, self.output.lock()).await.map_err(|_| busy())?;
         let next = output.read(after, share_bytes, until).await?;
-        // Send under the lock, so that retried queries do not each hold a copy of the output.
+        // Keep `output` locked while sending, so that retried queries do not each hold a copy of it.
         to.send(Ok(ExecReply::Output(next))).await;
         Ok(())
     }
@@ -186,7 +186,7 @@ impl Command {
         }
     }
 
-    /// Runs `work`, and returns only once the command is closed or abandoned, which cancels `work`.
+    /// Runs `work` until the caller closes the command or stops polling. Waits for that even if `work` ends.
     async fn attend(&self, work: impl Future<Output = ()>) {
         let run = async {
             work.await;

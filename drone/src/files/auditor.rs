@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// The search for missed file changes may use 1/`SHARE` of the elapsed time.
+/// The audit, which searches for missed file changes, may run for 1/`SHARE` of the elapsed time.
 const SHARE: u32 = 2_000;
 /// Bounds on how long the audit runs at a time. They are short because a requested save may have to wait.
 const SLICE_MIN: Duration = Duration::from_millis(2);

@@ -20,7 +20,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// Time between checks of the file store while a key's start waits for its final save.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the task that makes the key's final save, unless it is running. Returns false if a backend runs.
+/// Starts the key's final-save task, if it has none. Returns false instead if a backend uses the files.
 pub(super) fn close(keeper: &Arc<FilesKeeper>, slot: &Arc<KeySlot>) -> bool {
     let mut tasks = slot.tasks.lock();
     if keeper.is_watched(&slot.working_copy.lock()) {
@@ -90,7 +90,7 @@ pub(super) async fn close_now(keeper: &Arc<FilesKeeper>, key: &KeyConfig) -> Res
     Ok(result.await.map_err(|_| Failure::NotYet("a backend has the key's files"))??)
 }
 
-/// Delays a start until the final save has succeeded or failed, if restarts keep interrupting saves.
+/// If restarts keep interrupting a key's saves, waits until its final save has succeeded or failed.
 pub(super) async fn wait_for_final_save(keeper: &Arc<FilesKeeper>, key: &KeyConfig) {
     let is_behind = keeper.slot(key).working_copy.lock().is_behind();
     if !is_behind || keeper.health.usable().is_err() {

@@ -85,8 +85,8 @@ fn load(keeper: &FilesKeeper) -> std::io::Result<()> {
     result
 }
 
-/// Keeps saving and closing the files of keys without a backend. `knows_all_notes` is false if some working
-/// copy was unreadable, and so may be newer than the store.
+/// Repeatedly starts the final saves of keys that have no backend. `knows_all_notes` is false if some working
+/// copy's metadata was unreadable, so that the copy may be newer than the store.
 async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     let mut sessions = keeper.link.session.subscribe();
     loop {
@@ -106,7 +106,7 @@ async fn keep_records_closed(keeper: Arc<FilesKeeper>, knows_all_notes: bool) {
     }
 }
 
-/// Asks the controller for unsaved keys and starts their final saves. Returns true if more is likely soon.
+/// Asks the controller for unsaved keys and starts their final saves. Returns true to be called again soon.
 async fn ask_unsaved(keeper: &Arc<FilesKeeper>, knows_all_notes: bool) -> Result<bool> {
     let log = keeper.link.ask(FilesQuery::Unsaved {}).await?;
     if !log.is_owner {
@@ -246,7 +246,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
     Ok(())
 }
 
-/// Syncs the file system when working copies need it, and then records in their notes that they are durable.
+/// Syncs the file system when working copies need it, and then marks them as durable in their metadata.
 async fn keep_syncing(keeper: Arc<FilesKeeper>) {
     loop {
         let slots =

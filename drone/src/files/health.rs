@@ -75,7 +75,8 @@ impl StoreHealth {
         });
     }
 
-    /// Sets or clears the store's problem. Keeps the first failure, since each change costs a Raft log entry.
+    /// Sets or clears the store's problem. Only a loss of ownership replaces an earlier problem, since each
+    /// change costs a Raft log entry.
     fn set_problem(&self, new: Option<StoreProblem>) {
         self.problem.send_if_modified(|problem| {
             match (&*problem, &new) {
@@ -151,7 +152,7 @@ impl StoreHealth {
         self.request(std::future::ready(result)).await
     }
 
-    /// Reports a garbage collection failure. A store that only refuses deletions still serves all keys.
+    /// Reports or clears a failure to delete old saves. This does not mark the store as unusable for keys.
     pub(super) fn set_collection_problem(&self, problem: Option<&str>) {
         self.announce(|files| {
             if files.collection_problem.is_some() != problem.is_some() {

@@ -179,13 +179,13 @@ async fn history(
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
         .await?;
-    // Hide incomplete saves: a store restored from a backup keeps some manifests only for their blocks.
+    // Hide earlier epochs' incomplete saves. A backup keeps some manifests only for the data in them.
     let is_inherited = |save: &mut Save| save.id != head && save.id.generation.epoch < logged.log.epoch;
     let inherited: Vec<Save> = saves.extract_if(.., is_inherited).collect();
     if !inherited.is_empty() {
         saves.extend(keeper.health.request(keeper.store_of(key).without_incomplete(&inherited)).await?);
     }
-    // Skip checkpoints from before the files' deletion. A record restored from a backup may still list them.
+    // Add the key's checkpoints, except those from before a deletion, which a restored cluster may list.
     let deletion = saves.iter().find(|save| save.kind == SaveKind::Delete).map(|save| save.id);
     saves.extend(logged.record.checkpoints.saves.values().filter(|save| Some(save.id) > deletion));
     saves.sort_by_key(|save| Reverse(save.id));
@@ -233,7 +233,7 @@ async fn replace(
     if let Some(save) = logged.record.head.filter(|head| head.id.generation == generation) {
         return Ok(save);
     }
-    // Check the lock before writing: even an uncommitted save would become the newest in the store.
+    // Check that `token` still holds the key, since even an uncommitted save would become the store's newest.
     let is_fenced = || Failure::Other("the lock on the key has expired; try again".to_owned());
     if logged.held_by != Some(token) {
         return Err(is_fenced());
@@ -252,7 +252,7 @@ async fn replace(
     let new = NewSave { logged_head: logged.record.head, ..keeper.new_save(slot, generation, kind, parent) };
     let save = match (keeper.health.request(keeper.store_of(key).copy(from, new)).await, from) {
         (Err(damage), Some(from)) if damage.is_damage() => {
-            // Only suggest the previous save. Falling back would lose saved changes, so the operator decides.
+            // Suggest the previous save in the error, but do not restore it: that would lose saved changes.
             let history = history(keeper, key, &logged, parent).await?;
             let why = match history.iter().find(|save| save.id < from) {
                 Some(Save { id, .. }) => {

@@ -1,4 +1,4 @@
-//! State shared by all keys' tasks: slots, links to the controller and the store, permits and metrics.
+//! The state that all keys' file tasks share: per-key state, the controller link, the store and limits.
 
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
@@ -53,7 +53,7 @@ pub struct FilesKeeper {
     pub(super) loaded: CancellationToken,
     /// The keys whose working copies earlier drones left open, by backend id.
     pub(super) left_open: Mutex<HashMap<String, KeyConfig>>,
-    /// For each backend that no [`WorkingCopy::backends`] counts, how many tasks supervise or kill it.
+    /// The number of tasks that supervise an adopted backend or kill a leftover one, by backend id.
     pub(super) watches: Mutex<HashMap<String, usize>>,
     pub(super) inotify: WatchPool,
     pub(super) needs_sync: Notify,
@@ -160,7 +160,7 @@ impl FilesKeeper {
         self.link.set_session(None);
     }
 
-    /// Waits until the session of `sender` is current, so that its jobs' results cannot go to another one.
+    /// Waits until `sender`'s session is the current one, so that job results go to the session that asked.
     pub async fn wait_for_session(&self, sender: &mpsc::WeakSender<MessageFromDrone>) {
         self.link.wait_for_session(sender).await;
     }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs `work`, a step before a save's commit, and reports the save if it becomes overdue meanwhile.
+/// Runs `work`, a part of a save, and tells the controller if the save becomes overdue meanwhile.
 pub(super) async fn reporting_overdue<T>(
     keeper: &FilesKeeper,
     slot: &KeySlot,
@@ -27,7 +27,7 @@ pub(super) async fn reporting_overdue<T>(
         let _done = done.drop_guard_ref();
         work.await
     };
-    // Never cancel a report in flight, or it could reach the log after the commit that should clear it.
+    // Let an overdue report finish, or it could reach the Raft log after the commit that should clear it.
     let report = async {
         while timeout_at(due.into(), done.cancelled()).await.is_err() {
             slot.working_copy.lock().backlog.is_reported = true;

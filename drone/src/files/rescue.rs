@@ -62,7 +62,7 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
     let id = slot.working_copy.lock().next_save_id(base.generation, Some(base), 0);
     let new = NewSave {
         id,
-        // Avoid `SaveKind::End`, which would claim that the backend wrote nothing after this save.
+        // Label the save as an import. `SaveKind::End` would claim that the backend wrote nothing after it.
         kind: SaveKind::Import,
         parent,
         donor: None,

@@ -19,7 +19,7 @@ const IDLE_POLL: Duration = Duration::from_secs(2);
 /// Minimum intervals between eviction attempts, and between updates of the announced free space.
 const EVICT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
-/// Limit on directories measured at once, for size limits and again for finding what fills the disk.
+/// Limit on directories measured at once. Size limit checks and disk-full checks each get this many.
 const MEASURES_MAX: usize = 8;
 /// Cooldown before a key that filled the disk may restart, unless space has been freed.
 const DISK_FULL_COOLDOWN: Duration = Duration::from_secs(20);
@@ -114,8 +114,8 @@ impl FilesKeeper {
         }
     }
 
-    /// Refuses to restart a key that filled the disk, until its working copy is saved and evicted. If the
-    /// copy cannot be saved, the restart is only delayed, since a backend must run to clean up the files.
+    /// While disk space is critical, refuses to restart a key that filled the disk until it is saved and a
+    /// cooldown ends. If it cannot be saved, only the cooldown applies, as its backend must clean up.
     pub(super) async fn check_restart(&self, slot: &KeySlot) -> Result<()> {
         let Some(filled_at) = slot.last_usage.lock().filled_disk_at else { return Ok(()) };
         let has_to_wait = filled_at.elapsed() < DISK_FULL_COOLDOWN || slot.working_copy.lock().awaits_save();

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{RwLock, mpsc};
 use tokio::time::{sleep_until, timeout_at};
 
-/// Idle keys align their save passes to this period, since waking the drone's threads costs more than a scan.
+/// Idle keys scan for changes at multiples of this period, to share wakeups, which cost more than a scan.
 const GRID_MS: u128 = 500;
 
 /// Rounds `due` down to a multiple of [`GRID_MS`].
@@ -69,7 +69,7 @@ pub(super) struct SaverTask {
     queue: mpsc::UnboundedReceiver<SaveWaiter>,
     /// The requests that the current save pass will answer.
     waiters: Vec<SaveWaiter>,
-    /// Marks the save pass as one that requests wait for, while `waiters` is not empty.
+    /// Set while `waiters` is not empty, so that other namespaces' throttled work yields to this save.
     awaited: Option<Awaited>,
     /// The manifest of the current save, if it is small enough to be sent with its commit.
     unsent: Option<Vec<u8>>,

@@ -31,7 +31,7 @@ use tracing::warn;
 const PREPARE_MAX: Duration = Duration::from_secs(3_600);
 const NO_STORE: &str = "this drone has no --files-store";
 
-/// Until dropped, prevents saving or using a working copy on which an inherited backend may be running.
+/// A guard that keeps other tasks from saving or reusing the working copy of an inherited backend.
 pub struct BackendWatch {
     keeper: Arc<FilesKeeper>,
     backend: String,
@@ -116,7 +116,7 @@ impl SlotUse {
         let mut tasks = slot.tasks.lock();
         slot.working_copy.lock().backends += 1;
         tasks.waiters.clear();
-        // The backend's start then waits for the aborted task to release the working copy.
+        // Abort any final save. The backend's start later waits for that task to unlock the working copy.
         tasks.closer.take().inspect(|closer| closer.abort());
         drop(tasks);
         Self { keeper, slot }
@@ -174,7 +174,7 @@ impl WithFiles {
             None => return agent.tell(Observation::Gone).await,
         };
         slot.working_copy.lock().lend();
-        // `files` locks the working copy until `take_back`, so no later backend's state is overwritten.
+        // Clone `files` to keep its lock through `take_back`, which could otherwise undo a later start.
         spec.files = Some(files.clone());
         let run = |relayed| run_throttled(self.inner, spec, relayed).boxed();
         let is_gone = supervise_files(run, async { Some(care) }, &agent).await;
@@ -210,7 +210,7 @@ async fn prepare(
     let config = spec.files_config.clone().unwrap_or_default();
     let exclude = Exclude::new(&config.exclude)?;
     let excludes = !config.exclude.is_empty();
-    // With new exclude patterns, the last save may contain files that must be dropped.
+    // Note whether the key gains exclude patterns, since its last save may then hold excluded files.
     let begins_to_exclude = excludes && slot.note().is_some_and(|note| !note.excludes);
     let limits = KeyLimits(config.max_bytes, config.max_files);
     let borrower =

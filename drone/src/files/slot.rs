@@ -28,8 +28,8 @@ pub(super) async fn blocking<T: Send + 'static>(
     run_blocking(&THREADS, work).await
 }
 
-/// The task that captures and uploads a running backend's files. It needs no lock on the working copy,
-/// because a capture verifies whatever it reads after the backend has resumed.
+/// The task that captures and uploads a running backend's files. It takes no lock on the working copy,
+/// because it verifies any data that it reads after the backend's pause has ended.
 pub(super) type LiveUpload = AbortOnDropHandle<Result<Option<CapturedSave>>>;
 
 pub(super) struct CapturedSave {
@@ -42,13 +42,13 @@ pub(super) struct CapturedSave {
 pub(super) struct SaverQueue {
     pub(super) token: u64,
     pub(super) waiters: mpsc::UnboundedSender<SaveWaiter>,
-    /// Whether the backend started from a complete save, and a later, possibly partial state was captured.
+    /// True once a backend that started from a complete save has begun another, which may be inconsistent.
     pub(super) has_left_complete_save: bool,
 }
 
 #[derive(Default)]
 pub(super) struct SlotTasks {
-    /// The task that compares the working copy with its record, and saves it.
+    /// The task that makes the key's final save, if the working copy differs from the last committed save.
     pub(super) closer: Option<AbortHandle>,
     /// The jobs that wait for the next attempt at the key's final save.
     pub(super) waiters: Vec<oneshot::Sender<JobResult>>,
@@ -83,7 +83,7 @@ pub(super) struct KeySlot {
     pub(super) stop_gate: Arc<RwLock<()>>,
     copies: Arc<WorkingCopies>,
     permit: Arc<tokio::sync::Mutex<()>>,
-    /// Held while moving the working copy or accessing its metadata, which syncs update at any time.
+    /// Held while moving the working copy or accessing its metadata, which the disk sync task also updates.
     writing: Mutex<()>,
 }
 
@@ -192,7 +192,7 @@ impl KeySlot {
         Ok(())
     }
 
-    /// Returns true if the working copy's metadata is older on disk than in memory (a restore). Blocks.
+    /// Returns true if the metadata on disk names an older save than in memory, as after a restore. Blocks.
     pub(super) fn has_earlier_note(&self) -> bool {
         let notes = read_note(&self.dir).ok().flatten().zip(self.note());
         notes.is_some_and(|(found, known)| found.facts.base < known.facts.base)

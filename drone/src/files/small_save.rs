@@ -29,7 +29,7 @@ pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
     }
 }
 
-/// Carries out a [`FilesEffect::Commit`] for a save that is not uploaded yet, and that `waiters` wait for.
+/// Sends a small save's `manifest` together with its commit, or else uploads and commits it separately.
 pub(super) async fn commit_small_save(
     worker: &KeyWorker,
     parent: Option<SaveId>,
@@ -53,7 +53,7 @@ pub(super) async fn commit_small_save(
             other => replied = other.map(drop),
         }
     }
-    // Upload even if the commit's outcome is unknown, or the next save would have to reread every file.
+    // Upload normally even if the commit may have succeeded, or the next save would reread every file.
     let store = keeper.store_of(&slot.key);
     let upload = store.put_save(ObjectName { save: save.id, part: 0 }, vec![manifest.into()]);
     Box::pin(reporting_overdue(keeper, slot, keeper.health.request(upload))).await?;

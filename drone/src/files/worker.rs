@@ -20,7 +20,7 @@ use std::{fs, io};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-/// Timeout for reading a key's files record, after which the working copy is uploaded without a controller.
+/// Timeout for asking the controller about a key's files. After it, the upload proceeds without the answer.
 const BRIEF_READ_MAX: Duration = Duration::from_secs(2);
 
 /// Carries out effects on one key's working copy, holding the key's permit while it exists.
@@ -234,7 +234,7 @@ impl KeyWorker {
         let _share = self.bulk_share(&keeper.bulk_downloads, size).await;
         let _promise = keeper.reserve_room(size).await?;
         let mut result = self.download(head, note.clone()).await;
-        // The disk is full: others may have used the space, or small files need more. Evict more and retry.
+        // If the disk filled up despite the reservation, evict caches for twice the size and retry once.
         if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
             && keeper.make_room(size.plus(size)).await?
         {
@@ -317,7 +317,7 @@ impl KeyWorker {
         keeper.health.transfer(&progress, save).await
     }
 
-    /// Returns true if the file stamps show that the last backend changed nothing. Does not use the store.
+    /// Returns true if inode metadata shows that the last backend changed no file. Does not use the store.
     async fn is_untouched(&self) -> io::Result<bool> {
         let check = |slot: &KeySlot| {
             let live = slot.live.lock().clone();

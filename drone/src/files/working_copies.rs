@@ -70,8 +70,8 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
     Ok(read_json(&dir.join(NOTE), NOTE_BYTES as u64)?.map(WorkingCopyMeta::upgraded))
 }
 
-/// Returns when the copy's metadata last named a new save or generation. Files that were restored from a
-/// backup can be recognised by a later ctime.
+/// Returns when the working copy's metadata last changed to a new save or generation. A file with an older
+/// mtime but a later ctime was restored from a backup.
 pub(super) fn noted_at(dir: &Path) -> io::Result<SystemTime> {
     fs::metadata(dir.join(NOTE))?.modified()
 }
@@ -315,8 +315,8 @@ pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Returns `None` if the file is missing or damaged. Other errors are passed on, so that they do not cost a
-/// key its working copy.
+/// Reads a JSON file, or returns `None` if it is missing or damaged. Other errors are returned, so that a
+/// temporary failure does not make the caller give up a working copy.
 pub(super) fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
     match small_files::read(path, bytes_max) {
         Ok(content) => Ok(content.bytes().and_then(|bytes| serde_json::from_slice(bytes).ok())),

@@ -122,7 +122,7 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Fail or wait for the network only if no backend may be running: delaying its renewal would kill it.
+        // Check and await the network only if no backend may be running: a late lease renewal kills it.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -172,7 +172,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // List the backends that are already linked to the network before any new start can add one.
+        // List the inherited backends' links before publishing the network, which lets starts add more.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;

@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 /// Time limit of a program, enforced by `SIGALRM`.
 const RUN_SECONDS_MAX: u32 = 30;
 
-/// Like [`Command::output`], but a program that cannot be executed looks like one that has aborted.
+/// Runs `command` like [`Command::output`], except that a failed exec is reported as an abort of the child.
 pub(super) fn run(command: &mut Command) -> io::Result<Output> {
     // SAFETY: the closure makes only system calls between fork and exec.
     unsafe {

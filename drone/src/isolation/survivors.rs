@@ -67,7 +67,7 @@ impl Survivors {
                 drop(attached);
             }));
         }
-        // A guard without a journal may own any unclaimed link, so keep them until all such guards exit.
+        // Keep the unclaimed links until all guards without a journal exit, since any of those may use one.
         for guard in without_journal {
             let _ = guard.ended().await;
         }

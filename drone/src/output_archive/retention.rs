@@ -1,4 +1,4 @@
-//! Selects the files to evict from a full archive: from the largest namespace, its largest key, oldest first.
+//! Selects files to evict from a full archive: the oldest of the largest key in the largest namespace.
 
 use holdfast_api::output::{KEY_OUTPUTS_MAX, OUTPUT_KEEP_MS};
 use std::path::PathBuf;

@@ -26,7 +26,7 @@ use tracing::debug;
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time budget for reading TCP tables in one poll. Beyond it, recently used backends are assumed to be busy.
 const SCANS_BUDGET: Duration = Duration::from_millis(50);
-/// A draining backend is not yet quiet if a connection closed this recently, since polls can miss short ones.
+/// A draining backend counts as busy this long after a connection closes, since polls miss short connections.
 const BETWEEN_POLLS_MS: u64 = 100;
 /// Maximum number of rows read from one table. A scan of a larger table fails.
 const ROWS_MAX: usize = 4_000_000;
@@ -116,7 +116,8 @@ fn net_of(pid: Option<i32>) -> PathBuf {
     pid.map_or_else(|| PathBuf::from("/proc/net"), |pid| format!("/proc/{pid}/net").into())
 }
 
-/// Adds the table's sockets to `sockets`, for the ports in that map. Calls `bytes_acked` on stalled rows.
+/// Adds the sockets in `table` to their port's entry in `sockets`, if it has one. `bytes_acked` returns how
+/// many bytes the client has acknowledged, given the row of a stalled connection.
 fn add(
     mut table: impl BufRead,
     sockets: &mut HashMap<u16, Vec<Socket>>,
@@ -218,7 +219,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
     for (pid, backends) in namespaces {
         let net = net_of(pid);
         let mut counters = None;
-        // Use the TCP counters only for a private network namespace. The host's change constantly.
+        // Use TCP counters to skip the scan only in a private namespace, since the host's always change.
         if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
             let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
             counters = read

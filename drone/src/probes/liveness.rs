@@ -64,8 +64,8 @@ async fn repeat<F: Future<Output = Verdict>>(
     }
 }
 
-/// Sends one probe. Each refusal of a host name, counted in `refusals`, moves the next probe to another name.
-/// Trying all names at once would overflow the [`ProbeLog`].
+/// Sends one probe. `refusals` counts the responses that rejected the `Host` header, and selects the host
+/// name to send. Trying all names in one probe would overflow the [`ProbeLog`].
 async fn probe(
     prober: &Prober,
     refusals: &AtomicUsize,

@@ -19,8 +19,8 @@ static STARTING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 /// Backoff between probes that reach the backend.
 const BACKOFF: Backoff = Backoff::from_ms(10, 250);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the default check treats a 503 as a "starting" page and holds back the request that woke the key.
-/// It is short, because the check promises to accept any status, and a program may always respond with 503.
+/// How long the default readiness check waits for a backend that responds with 503 before calling it ready.
+/// It is short, because a request is waiting, and a program may always respond with 503.
 const STARTING_PAGE_WAIT: Duration = Duration::from_secs(5);
 /// How long a backend without a ready timeout may answer visitor-like probes only with errors. This is short,
 /// because its key is down meanwhile, and a deploy rolls back only once the start has failed.
@@ -37,7 +37,7 @@ enum Readiness {
     Ready,
     StartingPage,
     NotReady,
-    /// The program responds with errors or rejects every host name. A 403 is exempt: it may ask for a login.
+    /// The backend responds with errors or rejects every host name, other than by a 403 (maybe a login page).
     Broken,
 }
 
@@ -132,7 +132,7 @@ async fn get(prober: &Prober, path: &str) -> io::Result<Option<u16>> {
         if first_refusal.is_none() && style != ProbeStyle::Direct {
             first_refusal = prober.last().map(|last| last.text);
         }
-        // Remember a 403, which may be a login page under an accepted host name.
+        // Remember any 403, since it may be a login page and not a rejection of the host name.
         is_forbidden |= status == Some(403);
     }
     // Report the rejection of the first host name, which is the one that the operator knows.

@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// How long a stalled connection counts as use. Limited, since a departed client looks like a waiting one.
+/// How long a stalled connection keeps a backend in use. Its client may be waiting, or may be long gone.
 const STALLED_MAX: Duration = Duration::from_secs(60);
 /// How long a scan that found connections is reused, since the kernel's TCP counters miss some changes.
 const REUSE_MAX: Duration = Duration::from_secs(30);
@@ -134,7 +134,7 @@ impl Usage {
                     self.first_seen.insert(id, Some(first));
                     let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
                     open += u64::from(!is_probe);
-                    // Rescan soon: the socket taken for the probe's may be a user's that came with it.
+                    // Rescan soon if this socket was attributed to a probe, since it may really be a user's.
                     is_certain &= !is_probe;
                 }
                 Socket::Stalled(id) => {

@@ -47,7 +47,7 @@ fn isolation() -> Finding {
     finding("isolation", problem, "--isolate-backends works on this machine")
 }
 
-/// Returns a finding only if a firewall is known to block backends. Errors show in the isolation check.
+/// Returns a finding if a firewall blocks backends. Ignores errors, which the isolation check reports.
 fn firewall() -> Option<Finding> {
     Some(Finding { what: "firewall", is_good: false, says: check_firewall().ok()?? })
 }

@@ -80,7 +80,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         None
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
-    // The cluster id matters only if backends run, since a drone kills them on reaching another cluster.
+    // Require the same cluster id only if backends run, since a drone kills them on joining another cluster.
     let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),

@@ -67,7 +67,7 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
 }
 
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
-    // Check only a new directory. Later the drone must adopt backends even on a full or read-only disk.
+    // Validate only a new data directory: a used one may be full or read-only, yet have backends to adopt.
     if !config.data_dir.join("backends").exists() {
         check_directory(&config.data_dir, &[DirectoryUse::Drone])
             .map_err(|error| format!("--data-dir is not usable: {error}"))?;
@@ -78,7 +78,6 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     for choice in &open_choices {
         warn!("{choice}");
     }
-    // Decide whether the data directory must be hidden from backends, and whether that is possible.
     let (hides_data_dir, can_hide) = match config.runtime {
         // A container cannot see the data directory anyway.
         RuntimeKind::Docker => (false, false),
@@ -319,8 +318,8 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // Scan for an earlier drone process's guards only if the data directory kept its id. Controllers never
-    // resend that process's spawns to a directory with a new id.
+    // Scan for the previous drone's guards, so that a resent spawn starts no backend twice. Skip this if the
+    // data directory has a new id, since controllers resend spawns only to the old id.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -431,7 +430,7 @@ async fn run_on(
     };
     signals.abort();
     stop.cancel();
-    // Close the socket so that the controllers notice at once. Be brief: a new drone process awaits our exit.
+    // Wait for the session to close, so the controllers notice, but only briefly: the next drone is waiting.
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }

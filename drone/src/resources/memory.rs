@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 /// Memory is short once less than this percentage is available, and until twice as much is available again.
 const AVAILABLE_PERCENT_MIN: u64 = 3;
-/// Memory stalls signal a shortage only below this percentage free, as a backend at its own limit stalls too.
+/// Memory stalls count only if less than this percentage is free, as a backend at its own limit stalls too.
 const STALLS_COUNT_BELOW_PERCENT: u64 = 20;
-/// Memory counts as short once all tasks stalled for this percentage of the last minute, until that halves.
+/// The percentage of the last minute in which all tasks may stall on memory. Halved during a shortage.
 const STALLED_PERCENT_MAX: f64 = 40.0;
 
 /// The memory that backends share: the machine's, within the limits of some cgroups.

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 /// The ports to choose from. A chosen port is unbound until its backend listens, so the range avoids the
 /// kernel's ephemeral ports (32768 to 60999 by default) and Kubernetes' node ports (from 30000).
 const PREFERRED: Range<u16> = 20_000..30_000;
-/// How many ports of [`PREFERRED`] to try before letting the kernel pick one. The limit applies first to
-/// ports past their cooldown, and then to all free ones.
+/// How many ports of [`PREFERRED`] to try in each of two rounds, before letting the kernel pick one. The
+/// first round skips recently used ports, and the second accepts any free port.
 const PREFERRED_ATTEMPTS_MAX: u32 = 100;
 /// Attempts at a kernel-chosen port. The kernel may offer a port that a backend has not bound yet.
 const ATTEMPTS_MAX: u32 = 100;
-/// Allowance for a backend's end to reach the controllers, and their last response to reach a proxy.
+/// Extra delay before a port is reused, while its backend's end is reported to controllers and proxies.
 const REPORT_TIME: Duration = Duration::from_secs(10);
 
 /// Held while a port is tested, and while a child is started. Between fork and exec the child would inherit
@@ -58,7 +58,7 @@ pub(crate) fn wildcard_like(ip: IpAddr) -> IpAddr {
 enum Owner {
     /// The port belongs to a backend that has not ended.
     Backend { _claim: Option<UnixDatagram> },
-    /// The port's backend ended at this time, and its key's ttl requires this cooldown before reuse.
+    /// The port's backend has ended. Holds when, and the delay before reuse that its key's ttl requires.
     Ended(Instant, Duration),
 }
 
@@ -89,8 +89,8 @@ impl Ports {
         self.reuse_after = Duration::from_millis(lease.expiry_ms) + REPORT_TIME;
     }
 
-    /// Returns true if `port` has no backend and has passed its cooldown, which lasts at least `within`. A
-    /// zero `within` ignores cooldowns.
+    /// Returns true if `port` has no backend, and has been free for both `within` and its own cooldown. If
+    /// `within` is zero, only checks that the port has no backend.
     fn is_unused(&self, port: u16, within: Duration) -> bool {
         match self.owners.get(&port) {
             None => true,
@@ -139,7 +139,7 @@ impl Ports {
 
     /// Marks the port of an inherited backend as in use.
     pub fn keep(&mut self, address: SocketAddr) {
-        // Ignore a failure: an exiting drone may still reserve the port, and the backend listens anyway.
+        // Ignore a failed reservation: the exiting drone may still hold it, and the backend listens anyway.
         let claim = claim(address.port()).ok();
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }

@@ -25,7 +25,7 @@ impl AgentLink {
         }
     }
 
-    /// Confirms each renewal of the backend's key while it has no guard yet. Never returns, so use a timeout.
+    /// Acknowledges lease renewals to the agent in place of a guard that has not started yet. Never returns.
     pub(crate) async fn acknowledge_renewals(&self) -> ! {
         let mut desired = self.desired.clone();
         while desired.changed().await.is_ok() {
@@ -43,8 +43,8 @@ impl AgentLink {
         }
     }
 
-    /// Returns a link for an inner runtime, and a future that forwards its observations up to the last. The
-    /// future calls `on_start` when the backend has started, and returns true if all its processes are gone.
+    /// Returns a link for a wrapped runtime, and a future that forwards its observations to the agent. The
+    /// future calls `on_start` when the backend starts, and returns true if all its processes are gone.
     pub(crate) fn relay(&self, mut on_start: impl FnMut()) -> (Self, impl Future<Output = bool>) {
         let (observations, mut observed) = mpsc::channel::<Observation>(self.observations.max_capacity());
         let forward = async move {

@@ -28,7 +28,7 @@ pub struct RunningCommand {
     /// Pumps the streams until the command exits, and returns its exit code. Dropping it early kills the
     /// command and its children, except those under `nohup`.
     pub exit: BoxFuture<'static, io::Result<i32>>,
-    /// Checks, when first polled, whether the command has exited. `exit` may still be serving its output.
+    /// Resolves to whether the command's process has exited, even while `exit` is still forwarding output.
     pub has_exited: BoxFuture<'static, bool>,
     /// Kills the command and all its children. `exit` completes once they are gone.
     pub kill: Box<dyn FnOnce() + Send + Sync>,

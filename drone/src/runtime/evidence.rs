@@ -51,8 +51,8 @@ pub(super) fn evidence(dirs: &BackendsDir, backend: &str) -> io::Result<Evidence
     })
 }
 
-/// Which processes might be a backend's although they cannot be read in `/proc`, so that a later drone must
-/// wait for them. The guard itself is detected by its lock.
+/// Selects which of the processes that are unreadable in `/proc` may be a backend's, and must be waited for.
+/// The backend's guard is not covered, since its file lock shows whether it runs.
 pub(super) enum Suspects {
     All,
     /// Wait only for the PID namespace's init process, which exits last. Holds its start time, if recorded.

@@ -54,7 +54,7 @@ impl Guard {
         let (output, stdout) = io::pipe()?;
         let input = pipe::Sender::from_owned_fd(input.into())?;
         let output = pipe::Receiver::from_owned_fd(output.into())?;
-        // Give the guard its log as stderr. It would otherwise keep the drone's open after the drone exits.
+        // Make the log the guard's stderr, or the drone's stderr would stay open after the drone exits.
         let streams = [stdin.into(), stdout.into(), log.into()];
         let small = GuardProgram::found();
         let exec = prepare_exec(small, program, backend)?;
@@ -62,7 +62,7 @@ impl Guard {
         // SAFETY: `exec` makes only system calls.
         let known = family.spawn(|| unsafe { vfork::spawn(streams, kept, exec) })?;
         Ok(Self {
-            // If this fails, the guard's input is closed, which makes the guard exit.
+            // If no pidfd can be opened, returning drops `input`, which makes the guard exit.
             process: ProcessHandle::new(known.pid)?,
             known: Some(known),
             input: Some(Box::new(input)),

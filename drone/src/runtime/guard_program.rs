@@ -110,7 +110,7 @@ impl GuardProgram {
         if version.trim_end() != expected {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
         }
-        // Map the guard's binary, so that the drone locks it in memory and no kill waits for the disk.
+        // Map the guard's binary, so that the drone's memory lock covers it and no kill waits to page it in.
         let (anywhere, bytes) =
             (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
         // SAFETY: this creates a new mapping, which is never read and never removed.

@@ -84,8 +84,8 @@ impl ChildRegistry {
         self.end(&left, |_| {});
     }
 
-    /// Kills the processes whose `HOLDFAST_BACKEND_DIR` is `mark`, and orphans that name no backend. Spares
-    /// those older than `since`, the guard's start. Returns true if it found any. An error may leave some.
+    /// Kills the processes whose `HOLDFAST_BACKEND_DIR` is `mark`, and orphans without a backend, unless they
+    /// started before `since`. Returns true if it found any. After an error, some may still run.
     pub(super) fn hunt(&self, mark: &str, since: u64) -> io::Result<bool> {
         let found_hidden = self.end_hidden()?;
         Ok(self.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), mark, since)? || found_hidden)
@@ -161,8 +161,8 @@ impl ChildRegistry {
     }
 }
 
-/// Compares two marks, the work directories by which processes name their backend. Returns `Some(true)` if
-/// `found` is at or below `own`, `Some(false)` if it is another backend's on this drone, or else `None`.
+/// Compares a process's `HOLDFAST_BACKEND_DIR`, `found`, with a backend's, `own`. Returns `Some(true)` if it
+/// is at or below `own`, `Some(false)` if it is another backend's on this drone, or else `None`.
 fn is_own_mark(found: &[u8], own: &str) -> Option<bool> {
     let (found, own) = (Path::new(OsStr::from_bytes(found)), Path::new(own));
     if found.starts_with(own) {
@@ -205,7 +205,7 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
             }
             Ok(is_left)
         });
-        // Any process can be unreadable while it hangs in exit. Ignore those that cannot be the backend's.
+        // Ignore unreadable processes that cannot be the backend's, as any exiting one may be unreadable.
         if !unseen.is_empty() {
             let suspects = Suspects::of(&dirs, &id);
             unseen.retain(|(process, _)| suspects.include(process));
@@ -218,8 +218,8 @@ pub(super) async fn kill_leftovers(dirs: BackendsDir, backend: String) {
     hunt_down(&backend, look).await;
 }
 
-/// Returns the signal that ends one of a guard's processes. A watchdog only needs SIGCONT: once the guard is
-/// dead, the watchdog kills the container without the engine and exits.
+/// Returns the signal that ends one of a guard's processes: SIGKILL, or SIGCONT for a container's watchdog,
+/// which must run on to kill the container once the guard is dead, and then exits.
 fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if processes::has_name(pid, WATCHDOG_NAME)? { Signal::SIGCONT } else { Signal::SIGKILL })
 }

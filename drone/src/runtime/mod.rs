@@ -94,8 +94,8 @@ impl FilesDir {
         as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
     }
 
-    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. If `user` is
-    /// root, does so only after an archive import, since root may have set other owners on purpose.
+    /// Changes the files' owner to `user` (`USER[:GROUP]`), whose ids may differ between drones. For root,
+    /// changes only files just imported from an archive, since root may have set other owners on purpose.
     async fn hand_over(&self, user: &str) -> io::Result<()> {
         let files = self.clone();
         let name = user.to_owned();
@@ -105,7 +105,7 @@ impl FilesDir {
                 let give = if is_all { holdfast_files::hand_over_all } else { holdfast_files::hand_over };
                 give(&files.path, user.uid(), user.gid())
             });
-            // Keep the working copy locked until here, so that a save waits even if the start is cancelled.
+            // Unlock the working copy only now, so a save waits for the chown even after a cancelled start.
             drop(files);
             given
         });

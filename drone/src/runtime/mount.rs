@@ -53,7 +53,7 @@ pub(super) enum MountField {
 }
 
 impl MountField {
-    /// Rejects a nested path. A flat path is safe because no backend can modify its parent directory.
+    /// Rejects a nested `mount` path, since a backend could replace a part of it with a symlink.
     pub(super) fn check_is_flat(&self) -> Result<(), FieldError> {
         match self {
             Self::Path(path) if path.trim_end_matches('/').contains('/') => Err(FieldError::new(

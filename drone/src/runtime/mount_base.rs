@@ -14,7 +14,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The id file's name. No `mount` clashes with it: no path begins with `@`, no encoded namespace with `.`.
+/// The name of the storage id's file in `--mount-base`. No path of a `mount` can begin with `@.`.
 const MARKER: &str = "@.holdfast-id";
 const ID_DIGITS: usize = 32;
 /// Interval between reads of a marker that another drone has created but not yet written.

@@ -61,7 +61,7 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     File::create(mount).map(drop)
 }
 
-/// Undoes [`allow_copying`]. Release 0.3 applied it with every engine, and its containers may still exist.
+/// Undoes [`allow_copying`], which release 0.3 also ran for non-Docker containers that may still exist.
 pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
     match if_there(fs::symlink_metadata(mount(dir)))? {
         Some(source) if source.is_file() => fs::remove_file(mount(dir)),

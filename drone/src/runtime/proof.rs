@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Kills the backend's container, if any, and returns whether any process may be left. Call this once the
-/// guard's log is unlocked. `asks_engine` means that the caller also asks the engine to remove containers.
+/// Kills the backend's container, if any, and returns whether any process may be left. Call this once
+/// `guard.log` is unlocked. Set `asks_engine` if the caller also has the engine remove the container.
 pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bool) -> Left {
     let read_dirs = dirs.clone();
     let id = backend.to_owned();
@@ -23,8 +23,8 @@ pub(super) async fn prove_end(dirs: &BackendsDir, backend: &str, asks_engine: bo
     let evidence = evidence.inspect_err(|e| warn!(backend, "cannot read the backend's files: {e}"));
     match evidence.unwrap_or_default().proof() {
         Proof::InitExited => {
-            // The backend's init releases the log's lock just before the kernel kills its PID namespace.
-            // Sleep through that, since a scan from another namespace or user would miss the processes.
+            // Wait for the kernel to kill the PID namespace, whose init unlocks `guard.log` just before that.
+            // A scan is no substitute: from another namespace or user, it would miss the processes.
             tokio::time::sleep(Duration::from_millis(KILL_MS_MAX)).await;
             Left::Nothing
         }

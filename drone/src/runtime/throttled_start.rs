@@ -6,7 +6,7 @@ use holdfast_agent::Observation;
 use holdfast_files::{Load, ThrottlePermit};
 use std::sync::Arc;
 
-/// Runs a backend once it has its turn among concurrent starts. No start keeps its turn long.
+/// Runs a backend once the start throttle admits it. The permit is released on start, or after a short time.
 pub(crate) async fn run_throttled(runtime: Arc<dyn Runtime>, spec: BackendSpec, agent: AgentLink) {
     let mut permit = tokio::select! {
         biased;

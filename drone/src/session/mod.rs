@@ -43,9 +43,9 @@ use writer::{Backlog, Writer};
 
 /// Maximum interval between checks for a new leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// How often, per response timeout, the session checks whether a lease renewal is overdue.
+/// The number of checks for an overdue lease renewal within one response timeout.
 const RENEWAL_CHECKS: u32 = 6;
-/// Minimum timeout for opening a session. Registering can take 1.8 s, and ends the drone's previous session.
+/// Minimum timeout for opening a session, since registering can take 1.8 s and ends the old session anyway.
 const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// A session that lasts this long resets the reconnect backoff.
@@ -109,20 +109,20 @@ pub struct Session {
     inputs: mpsc::Sender<Event>,
     session: u64,
     renewal_wait: Mutex<RenewalWait>,
-    /// The length of the last timeout in opening a session, which the next attempt doubles. Reset on success.
+    /// The timeout that last expired while opening a session, or zero after a success. A retry doubles it.
     timed_out_after: Mutex<Duration>,
     holdings: watch::Receiver<Holdings>,
     /// The results of the drone's health checks, which the session reports.
     pub(crate) condition: watch::Receiver<DroneCondition>,
-    /// The backends' IP, until a controller has listed the ports that proxies may route to at that address.
-    /// No session is resumed before then.
+    /// The backends' IP, sent with each handshake to ask which of its ports proxies may still route to.
+    /// `None` once a controller has answered. Until then, no session is resumed.
     asks_ports_at: Mutex<Option<IpAddr>>,
     /// If set, the session requests the cluster's addresses and publishes them here, for isolated backends.
     pub(crate) addresses: Option<watch::Sender<Option<ClusterAddresses>>>,
     /// Takes the controllers' requests for a test port.
     pub(crate) test_port: Option<mpsc::Sender<TestPortRequest>>,
-    /// Takes messages about files directly. Each saved write needs a job and a reply, and going through the
-    /// event loop would cost two thread switches and a step of the agent.
+    /// Receives messages about files directly from the session. Each saved write needs a job and a reply, and
+    /// the event loop would add two thread switches and a step of the agent.
     pub(crate) files: Option<Arc<FilesKeeper>>,
 }
 
@@ -188,14 +188,14 @@ impl Session {
                         );
                         backoff.skip_to_max();
                     }
-                    // Do not mark this controller as one to avoid, since all others would refuse too.
+                    // Only log these refusals. Switching controllers is useless, since all would refuse too.
                     End::Socket(SocketError::Closed {
                         code: CLOSE_DECLARED_LOST | CLOSE_BAD_MESSAGE,
                         ..
                     }) => {
                         warn!(controller = url, "session refused: {end}");
                     }
-                    // No session began, so the list of controllers is still fresh: try the next one at once.
+                    // The attempt failed before a session began, so try the next known controller at once.
                     _ if self.session == previous_session => {
                         self.discovery.log_failure(&url, &end);
                         self.discovery.avoid(&url);
@@ -310,7 +310,7 @@ impl Session {
                 },
                 end = &mut talk => return match end {
                     End::Stopping => Err((url, end)),
-                    // Registering the new session closes the old one, so wait for the open to finish.
+                    // The old session may have ended because the new one registered, so finish opening that.
                     _ => opening.await.map_err(|error| (other.clone(), error.into())),
                 },
             };
@@ -394,7 +394,7 @@ impl Session {
                     if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
                         return End::Stopping;
                     }
-                    // Stop asking: the event loop reserves these ports before any later session's spawn.
+                    // Stop requesting the routed ports. The event loop reserves them before any later spawn.
                     *self.asks_ports_at.lock() = None;
                 }
                 Ok(MessageToDrone::ClusterAddresses(list)) => {
@@ -429,7 +429,7 @@ impl Session {
                         return End::Stopping;
                     }
                 }
-                // Skip a newer controller's unknown message. The error's text may quote a secret.
+                // Skip a newer controller's unknown message. Do not log the error: it may quote a secret.
                 Err(e) => warn!(
                     "cannot parse a controller's message: {:?} error at column {}",
                     e.classify(),

@@ -69,7 +69,7 @@ impl Writer<'_> {
                 }
                 _ = pings.tick() => backlog.queue.ping(),
                 () = stop.cancelled() => {
-                    // Flush the agent's last messages, which include the states that it was holding back.
+                    // Before closing, send the queued messages, which include the backends' last states.
                     std::iter::from_fn(|| self.messages.try_recv().ok()).for_each(|message| backlog.push(message));
                     let rest = backlog.frames(SendQueue::next_past_window);
                     let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;

@@ -32,7 +32,7 @@ use tracing::{info, warn};
 /// The mount point of a backend's `mount`, the same as in Plane.
 const MOUNT_TARGET: &str = "/plane-data";
 const FILES_TARGET: &str = "/data";
-/// The fixed host name of containers with files, since programs write theirs into lock files.
+/// The host name of containers with files. It is fixed, since programs record the host name in lock files.
 const FILES_HOST_NAME: &str = "holdfast";
 /// The mount point of the socket's directory. A mount of the socket alone would go stale at a drone restart.
 const SOCKET_TARGET: &str = "/.holdfast";
@@ -41,7 +41,7 @@ const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Timeout for an image pull. The key is renewed meanwhile.
 pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 const LOG_FILES_MAX: u64 = 2;
-/// The output budget is divided among this many containers, the most that a bridge network can have.
+/// A container's log gets `--output-bytes-max` divided by this, the most containers that fit on a bridge.
 const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Size of the engine's log buffer. When it is full, output is dropped instead of blocking the container.
@@ -277,7 +277,7 @@ pub(super) async fn container(
     if is_isolated || fields.limits != Limits::default() {
         let inspected = ask("inspect the container", ENGINE_MAX, docker.inspect_container(&created.id, None));
         let applied = inspected.await?.host_config.unwrap_or_default();
-        // A container that fails this check never gets started, and the periodic sweep removes it.
+        // Check that the engine applied the limits. If not, a later sweep removes the unstarted container.
         enforcement::check(&asked, &applied, is_isolated, machine_has_swap())?;
     }
     Ok(created.id)

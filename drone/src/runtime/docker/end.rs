@@ -68,8 +68,8 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     }
 }
 
-/// Returns true if a container whose processes were never seen may be running: the engine says so, or the
-/// engine does not respond and its processes are not visible.
+/// Asks the engine whether a container is running. If the engine does not respond, returns true unless this
+/// drone can see the engine's processes, and so would have seen the container's.
 async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     let says_running = match engine.client() {
         None => None,

@@ -25,8 +25,8 @@ use tracing::debug;
 /// Polling intervals for a command's start and exit, since the engine announces neither.
 const START_POLL: Duration = Duration::from_millis(10);
 const EXIT_POLL_MAX: Duration = Duration::from_secs(1);
-/// A key sequence that nobody types. The engine always scans terminal input for a sequence that detaches, and
-/// delays its first key. The default (Ctrl-P, Ctrl-Q) would thus disturb input sent through the engine.
+/// The engine's detach key sequence, set to one that nobody types. It cannot be disabled, and the engine
+/// holds back input that matches its start, so the default (Ctrl-P, Ctrl-Q) would delay every Ctrl-P.
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-],ctrl-_,h,o,l,d,f,a,s,t";
 
 async fn inspect_until(

@@ -16,7 +16,6 @@ const HEAD_BYTES_MAX: u64 = 16 * 1024;
 const LEFT_BYTES_MAX: usize = 8 << 20;
 /// The minimum buffer space charged for a queued piece, to cover its allocation.
 const PIECE_COST_MIN: usize = 32;
-/// The stream number of standard output in a frame header.
 const STDOUT: u8 = 1;
 
 pub(super) struct ExecStream {

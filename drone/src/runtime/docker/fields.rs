@@ -37,7 +37,6 @@ pub(super) struct Limits {
     pub(super) disk_bytes: Option<i64>,
 }
 
-/// A validated [`DockerExecutable`].
 pub(super) struct ContainerFields {
     /// The image reference, always with a tag or digest. Without one the engine would pull all tags.
     pub(super) image: String,

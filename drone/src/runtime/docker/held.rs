@@ -21,7 +21,7 @@ pub(super) struct HeldContainer<'a> {
 }
 
 impl<'a> HeldContainer<'a> {
-    /// Also returns a channel that tells whether the container is running.
+    /// Creates the container's tracker, and a channel that tells whether the container is running.
     pub(super) fn new(
         engine: &'a Engine,
         container: &'a str,
@@ -32,8 +32,8 @@ impl<'a> HeldContainer<'a> {
     }
 }
 
-/// Enables `docker cp`, which fails while the start permit's mount is missing. Only Docker has another way to
-/// block a restart, so with other engines the mount stays missing.
+/// Enables `docker cp` by restoring the source of the mount whose absence blocks a container's restart. Does
+/// nothing with other engines than Docker, which have no second way to block a restart.
 async fn allow_copying(engine: Engine, permit: PathBuf) {
     if engine.is_docker().await {
         tokio::task::spawn_blocking(move || {

@@ -43,7 +43,7 @@ async fn prune(
     let dir = runtime.dirs.path().with_file_name("images");
     let unused = spawn_blocking(move || unused_for(age, &dir, &all, &used)).await??;
     for image in images.iter().filter(|image| unused.contains(&image.id)) {
-        // Remove each name without force, so that an image in use survives. Removing the last deletes it.
+        // Remove the image by each of its names, without force, so that an image in use survives.
         let names =
             image.repo_tags.iter().chain(&image.repo_digests).filter(|name| !name.starts_with("<none>"));
         for name in names.chain([&image.id]) {

@@ -11,8 +11,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// The file in a backend's directory that is mounted at `/etc/resolv.conf`. The engine's own would name a
-/// resolver inside the engine, which is away during its restart and cannot be reached from gVisor.
+/// The file in a backend's directory that is mounted at `/etc/resolv.conf`. The engine's default file names
+/// its embedded resolver, which is down while the engine restarts and is unreachable from gVisor.
 const RESOLV_CONF: &str = "resolv.conf";
 /// A tmpfs gets one inode per this many bytes, since even an empty file takes memory.
 const BYTES_PER_INODE: u64 = 4096;
@@ -44,7 +44,7 @@ pub(super) fn apply(body: &mut ContainerCreateBody, attached: &Attached) {
     host.network_mode = Some(network);
     // Publish no port: the router forwards it, and only for permitted clients.
     host.port_bindings = None;
-    // Set name servers, or the engine's resolver would forward queries from the host, around the filter.
+    // Set name servers, or the engine would send DNS queries from the host, bypassing the backend's firewall.
     host.dns = Some(attached.network.nameservers().iter().map(ToString::to_string).collect());
 
     let bytes = scratch_bytes(host.memory.map(i64::unsigned_abs));

@@ -216,8 +216,8 @@ impl DockerRuntime {
             let problem = "is for a drone that runs processes; this one runs containers";
             return Err(FieldError::new("executable.command", problem).into());
         };
-        // Create the file that permits the container's start outside `make`. If `make` were cancelled, the
-        // file could still appear after the cleanup.
+        // Create the file that permits the container's start here, and not in the cancellable `make`, where
+        // its blocking write could finish after the cleanup.
         let dir = self.make_permit(&spec.id).await?;
         let permit = permit::path(&dir);
         let made = tokio::select! {

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use tokio::sync::Mutex;
 
 pub(super) const ISOLATED: &str = "holdfast-isolated";
-/// A fixed interface name for operators' firewall rules. It also keeps old engines from creating duplicates.
+/// Fixes the bridge's name, for operators' firewall rules and so that old engines cannot create it twice.
 const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "holdfast0");
 const NO_PEERS: (&str, &str) = ("com.docker.network.bridge.enable_icc", "false");
 const MTU: &str = "com.docker.network.driver.mtu";

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 /// The number of exited containers that are kept for their output.
 pub const ENDED_MAX: usize = 100;
-/// How long an exited container is kept until its output is archived, which may be failing on a full disk.
+/// The longest that an exited container is kept for its output to be archived, which a full disk can block.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const LIST_MAX: Duration = Duration::from_secs(30);

@@ -16,7 +16,7 @@ const METRICS_INTERVAL: Duration = Duration::from_secs(30);
 const METRICS_FIRST: Duration = Duration::from_secs(5);
 /// Limit on concurrent statistics requests, over all containers.
 pub(super) const REQUESTS_MAX: usize = 4;
-/// Timeout for one statistics request, which is not retried early.
+/// Timeout for one statistics request. After a failure, the next attempt waits for the usual interval.
 const REQUEST_MAX: Duration = Duration::from_secs(10);
 
 /// The CPU counters of the previous sample, in nanoseconds.

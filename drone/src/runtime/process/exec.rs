@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-/// A pipe's largest capacity. Output beyond it after a command's exit is from processes it left behind.
+/// Limit on output read after a command's exit: a pipe's capacity. Any more is from its leftover children.
 const LEFT_BYTES_MAX: usize = 1 << 20;
 
 struct StreamFds {

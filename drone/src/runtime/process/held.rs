@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 enum Contained {
     /// The guard has not yet reported whether the backend has a PID namespace.
     Unknown,
-    /// The backend has a PID namespace. Holds its init's pid, and a pidfd that is readable once it is empty.
+    /// The backend has a PID namespace. Holds the pid and pidfd of its init, which is the last to exit.
     Namespace(i32, OwnedFd),
     /// The backend has a PID namespace, but no pidfd could be opened for its init, which has this pid.
     NamespaceByPid(i32),
@@ -81,7 +81,7 @@ impl Held for HeldProcesses<'_> {
             Report::Started { pid } => {
                 self.main_pid = Some(*pid);
                 let main = ProcessHandle::new(*pid);
-                // Carry on without the pidfd, which only reveals the backend's exit if the guard hangs.
+                // Tolerate a failure: the pidfd only serves to notice the backend's exit if the guard hangs.
                 self.main = main.inspect_err(|e| debug!(backend, "cannot watch the main process: {e}")).ok();
                 return self
                     .isolated_port

@@ -7,7 +7,7 @@ use tracing::warn;
 
 /// The path of the files. It is the same for all keys, so that stored paths stay valid in a fork.
 const FILES_PATH: &str = "/run/holdfast-data";
-/// The only host name that resolves on every machine. Many programs fail if their own does not resolve.
+/// The host name of backends with files. Many programs need it to resolve, and only this one does everywhere.
 const HOST_NAME: &str = "localhost";
 
 /// The path and host name for backends with files. `None` means the machine's real value.
