@@ -28,21 +28,26 @@ mod tests {
         let (hanging, answer) = std::sync::mpsc::channel::<()>();
         let answer = Arc::new(Mutex::new(answer));
         let begun = Arc::new(AtomicUsize::new(0));
+        let spawn_caller = |_| {
+            let answer = Arc::clone(&answer);
+            let begun = Arc::clone(&begun);
+            let work = move || {
+                begun.fetch_add(1, Ordering::Relaxed);
+                answer.lock().recv().is_err()
+            };
+            tokio::spawn(run(work))
+        };
         // Tokio has 512 threads for blocking work.
-        let tasks: Vec<_> = (0..512)
-            .map(|_| {
-                let answer = Arc::clone(&answer);
-                let begun = Arc::clone(&begun);
-                let work = move || {
-                    begun.fetch_add(1, Ordering::Relaxed);
-                    answer.lock().recv().is_err()
-                };
-                tokio::spawn(run(work))
-            })
-            .collect();
+        let impatient: Vec<_> = (0..512).map(spawn_caller).collect();
         while begun.load(Ordering::Relaxed) < TASKS_MAX {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        // These callers give up, as after a timeout, but the work that has begun keeps its threads.
+        for task in impatient {
+            task.abort();
+            assert!(task.await.unwrap_err().is_cancelled());
+        }
+        let tasks: Vec<_> = (0..512).map(spawn_caller).collect();
         let other = tokio::time::timeout(Duration::from_secs(10), spawn_blocking(|| ())).await;
         assert!(other.is_ok(), "no thread is left");
         assert_eq!(begun.load(Ordering::Relaxed), TASKS_MAX);
