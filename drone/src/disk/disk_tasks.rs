@@ -1,18 +1,17 @@
 //! Runs each disk operation on its own thread, so that a hung one blocks neither others nor the event loop.
 
+use crate::blocking::run_blocking;
+use std::io;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinError, spawn_blocking};
 
 /// Limit on concurrent disk tasks: half of tokio's blocking threads, since DNS lookups need some too.
 const TASKS_MAX: usize = 256;
 
 static PERMITS: Semaphore = Semaphore::const_new(TASKS_MAX);
 
-/// Runs `work` on a blocking thread once a permit is free. Fails if `work` panics.
-pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
-    // The semaphore is never closed.
-    let _permit = PERMITS.acquire().await;
-    spawn_blocking(work).await
+/// Runs `work` on a blocking thread that holds a permit until `work` ends. Fails if `work` panics.
+pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    run_blocking(&PERMITS, move || Ok(work())).await
 }
 
 #[cfg(test)]
@@ -22,6 +21,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
+    use tokio::task::spawn_blocking;
 
     #[tokio::test]
     async fn a_disk_that_hangs_leaves_threads_for_other_work() {

@@ -74,7 +74,7 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
     let connected = disk_tasks::run(move || {
         std::os::unix::net::UnixStream::connect(path_in(&dirs.open_dir(&id)?, SOCKET))
     });
-    let stream = connected.await.map_err(io::Error::other)??;
+    let stream = connected.await??;
     stream.set_nonblocking(true)?;
     let stream = UnixStream::from_std(stream)?;
     let pid = stream.peer_cred()?.pid().ok_or_else(|| io::Error::other("it has no process number"))?;
