@@ -71,7 +71,7 @@ fn try_operations(scratch: &Path, uses: &[DirectoryUse]) -> Step<()> {
             DirectoryUse::Controller => {
                 step("lock a file", fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive))?;
                 match link() {
-                    // RocksDB falls back to copying the file after these two errors only.
+                    // Tolerate these two errors of `link`, the only ones after which RocksDB copies the file.
                     Err(error)
                         if matches!(Errno::from_io_error(&error), Some(Errno::NOTSUP | Errno::XDEV)) => {}
                     linked => step("make a hard link, which a controller's snapshots need,", linked)?,

@@ -122,7 +122,7 @@ impl KeyStore {
             return Err(self.damaged(*lost, "it is missing or has the wrong size"));
         }
         let earlier = self.earlier((new.parent == Some(from)).then_some(&source), &new).await?;
-        // A source manifest with chunks keeps its place among the objects, so the listing is unchanged.
+        // Reuse the source's object indexes, so that its listing stays valid. Drop objects without chunks.
         let mut slots: Vec<_> =
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();
         let listing = match (source.listing, fetched) {

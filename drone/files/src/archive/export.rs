@@ -16,7 +16,7 @@ use std::time::Duration;
 use tar::{EntryType, Header};
 use tokio::sync::mpsc;
 
-/// How often to reread a save's manifest. The built-in store keeps a save three times this long after a read.
+/// How often an export rereads its manifest: a third of the time that a read keeps it in the built-in store.
 const HOLD_INTERVAL: Duration = Duration::from_secs(20);
 
 impl KeyStore {

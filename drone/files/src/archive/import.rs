@@ -25,7 +25,7 @@ pub(crate) fn import(
     let mut index = Index::default();
     let mut is_first = true;
     while let Some(member) = reader.next_member()? {
-        // Count a long name as several entries in the memory budget.
+        // Reserve listing memory for this member: one entry, plus one per 64 bytes of path and link target.
         (0..=(member.path.len() + member.target.len()) / 64).try_for_each(|_| packer.grow(0))?;
         let refuse = |why: &str| invalid(format_args!("the member {} {why}", shown(&member.path)));
         let kind = match member.entry_type {

@@ -5,8 +5,8 @@
 //! controllers/NUMBER       its index, in JSON: the size, and the BLAKE3 hash
 //! ```
 //!
-//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is its time in
-//! milliseconds since 1970, unless that would not be the largest number. Only one writer may run at a time.
+//! The index is written last and deleted first, so a backup that has one is complete. `NUMBER` is the time in
+//! milliseconds since 1970, raised if needed to exceed all others. Only one writer may run at a time.
 
 use crate::budget::blocking;
 use crate::store::Store;

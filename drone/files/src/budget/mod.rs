@@ -1,8 +1,9 @@
 //! Bounds the memory of all transfers in this process, so that no key's transfer holds up another's.
 //!
-//! Downloads, live saves and other saves have separate lanes, so that a drain cannot delay a start or a
-//! response. A transfer first takes a slot, which includes a small buffer. A large one also needs a share for
-//! its tree, and buffers for packs. Namespaces share all three fairly; within one, buffers go in order.
+//! Downloads, saves of running backends and other saves have separate budgets (*lanes*), so that draining a
+//! drone cannot delay a backend's start or response. A transfer first takes a slot, which includes a small
+//! buffer. A large one also needs memory for its file listing, and buffers for packs. Namespaces share all
+//! three fairly. Within a namespace, buffers are granted in order.
 //!
 //! A transfer never waits while it holds a shared buffer that only it could release, so there is no deadlock.
 //! The waits need no timeout: they are fair, and the store's requests have timeouts.
@@ -173,7 +174,7 @@ impl Transfer {
         Some(Permit { own, shared: Some(self.lane.buffer_bytes.try_acquire(&self.namespace, bytes)?) })
     }
 
-    /// Tries to reserve memory for a save's listing, once. If that fails, call [`Self::allow_large_tree`].
+    /// Reserves memory for a listing unless already reserved. On `false`, wait in [`Self::allow_large_tree`].
     pub fn try_allow_large_tree(&self, bytes: usize) -> bool {
         let (Some(shares), None) = (&self.lane.tree_bytes, self.large_tree.get()) else {
             return true;

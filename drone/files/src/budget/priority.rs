@@ -4,7 +4,7 @@ use std::io;
 use std::thread;
 use tokio::runtime::Handle;
 
-/// At this niceness, bulk work still gets a tenth of a contended core.
+/// The nice value of threads that do bulk work. It still gives them a tenth of a contended core.
 const BULK_NICENESS: i32 = 10;
 
 /// Runs `work`, at a low priority if it `is_bulk`. It blocks, and fails if no thread can be started.

@@ -13,7 +13,7 @@ struct Counters {
     done: u64,
     total: u64,
     steps: u64,
-    /// While the transfer is queued: the step counter of the transfers ahead of it, and its last value.
+    /// While this transfer is queued: the step counter of the transfers ahead, and the value last read.
     behind: Option<(&'static AtomicU64, u64)>,
 }
 

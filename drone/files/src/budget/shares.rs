@@ -67,8 +67,8 @@ impl<C: Clone + Eq + Hash> Ledger<C> {
 }
 
 impl Shares {
-    /// Creates a pool in which a client that holds permits gets more only while a third of its new total
-    /// stays free. One client can thus use three quarters, and a newcomer need not wait for long transfers.
+    /// Creates a pool with a reserve, so that a new client need not wait for long transfers. A client that
+    /// holds permits gets more only if a third of its new total stays free: three quarters at most.
     pub fn new(capacity: usize) -> Self {
         let shares = Self::fixed(capacity, (capacity * 3 / 4).max(1));
         shares.0.lock().keeps_reserve = true;

@@ -20,7 +20,7 @@ const ACTIVE_FOR: Duration = Duration::from_secs(3);
 /// A burst of uploads is unthrottled for this long, which is enough for most keys that wake briefly. A pause
 /// of the same length ends the burst.
 const FULL_SPEED_FOR: Duration = Duration::from_secs(2);
-/// A start or download releases its permit after this long, since this machine is then not its bottleneck.
+/// The longest that a start or download holds a throttle permit. A slower one is not limited by this machine.
 const HOLD_MAX: Duration = Duration::from_millis(250);
 /// After work that had to queue, its permit stays taken for this multiple of the work's duration.
 const COOLDOWN_FACTOR: u32 = 2;

@@ -78,7 +78,6 @@ impl KeyStore {
     }
 }
 
-/// A function that compares a directory, as its tracker sees it, with the catalog of a save.
 type Test = fn(&mut Tracker, &mut Catalog, &Transfer) -> Result<bool>;
 
 fn has_older_entry(tracker: &Tracker, catalog: &mut Catalog) -> Result<bool> {
@@ -103,6 +102,6 @@ fn has_same_content(tracker: &mut Tracker, catalog: &mut Catalog, transfer: &Tra
             return Ok(false);
         }
     }
-    // `apply` fails on a file whose attributes differ, since it is given no content for that file.
+    // Compare the metadata through `apply`. It fails if a file's attributes differ, which counts as unequal.
     Ok(!apply(tracker, catalog, BTreeMap::new(), |_, _| Err(cancelled()))?)
 }

@@ -38,7 +38,7 @@ impl Cut {
 
 /// Caches the pieces of recently split blocks, since a database's log is reread for every save.
 ///
-/// The cache key is XXH3, which is much faster than BLAKE3. A forged collision only hurts the forger's files.
+/// The key is a block's XXH3, which is much faster than BLAKE3. A forged collision harms only that backend.
 #[derive(Default)]
 pub(crate) struct PieceMemo(HashMap<u128, Vec<Cut>>);
 

@@ -89,8 +89,8 @@ impl LiveFiles {
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // Bound the scan, at three steps per entry, since a backend's start waits. A later scan does the
-        // rest.
+        // Limit this scan, since the backend's start waits for it. Each entry takes three steps. A later scan
+        // covers the remaining entries.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -259,8 +259,8 @@ impl LiveState {
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // With `Inexact` accuracy, always inspect the writing processes: no client is waiting for the result,
-        // and it spares later rereads.
+        // Query the writers' mappings and direct I/O, which spares later rereads, unless a client is waiting
+        // (`Exact`) and the files are cheap to reread.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -290,8 +290,8 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory is renamed during the scan. A file's timestamps prove its path
-            // unchanged only if they were read after the path.
+            // Rescan until no directory is renamed during a scan. A file's old timestamps prove that it has
+            // not moved only if they were read after its path was resolved.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;

@@ -86,7 +86,7 @@ pub(crate) trait Sink {
     fn keep(&mut self, inventory: &mut Inventory, hash: Hash, data: &[u8]) -> Result<()>;
 }
 
-/// Packs chunks as they are read. This is for when no writer is stopped, so buffering would gain nothing.
+/// Packs chunks as they are read, without buffering. Used only when no paused backend waits for the capture.
 impl Sink for Packer {
     fn step(&mut self, bytes: usize) -> Result<()> {
         self.grow(bytes)
@@ -151,7 +151,7 @@ pub(crate) struct Capture<'a> {
     tracker: &'a mut Tracker,
     catalog: &'a mut Catalog,
     memo: Option<&'a mut PieceMemo>,
-    /// The files that were read. If `memo` is `None`, omits those whose extents equal the saved ones.
+    /// The chunks of each file that was read. Without a `memo`, files equal to the last save are omitted.
     pub contents: BTreeMap<Id, Box<[Cut]>>,
     /// The files in `contents` whose content differs from the catalog's.
     pub differing: BTreeSet<Id>,
@@ -288,7 +288,7 @@ impl<'a> Capture<'a> {
             failure = match captured {
                 Ok(true) => return Ok(()),
                 Ok(false) => FilesError::Disk("its files keep changing while the backend is stopped".into()),
-                // Give up: pausing the backend again would run out of time on the same changing files.
+                // Give up if the constantly changing files are too large: another pause would time out too.
                 Err(error) if cost(self.tracker, &self.busy) > STOPPED_BYTES_MAX => return Err(error),
                 Err(error) => error,
             };
@@ -343,8 +343,8 @@ impl<'a> Capture<'a> {
         Ok(())
     }
 
-    /// Captures while the writers are stopped, or returns false if they must be stopped once more. Fills
-    /// `quiescent` with the files that the caller should pass to [`Tracker::quiesce`].
+    /// Captures while the writers are paused, or returns false if another pause is needed. Fills `quiescent`
+    /// with the files whose timestamps are too old to hide a change, for [`Tracker::quiesce`].
     fn while_stopped(
         &mut self,
         sink: &mut dyn Sink,

@@ -12,7 +12,7 @@ fn name_key(dir: SavedId, name: &[u8]) -> Hash {
     hash(&[&dir.to_le_bytes(), name].concat())
 }
 
-/// Gives each inode the id that its path has in the catalog, so unchanged catalog pages stay the same.
+/// Gives each tracked inode the id that its path has in the last save, so that unchanged pages can be reused.
 ///
 /// Marks all files for reading, except those that have not changed since the directory equalled this catalog.
 pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Result<()> {
@@ -34,7 +34,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
     tracker.mirror[ROOT].saved_id = Some(ROOT_ID);
     claim(ROOT_ID);
     let mut proven = BTreeSet::new();
-    // The flag is true if the directory is known to have had this path when the tree equalled the catalog.
+    // The directories to visit, as (id, id in the catalog, whether it is known not to have moved since).
     let mut remaining = vec![(ROOT, ROOT_ID, true)];
     while let Some((dir, saved_dir, is_certain)) = remaining.pop() {
         let children = tracker.mirror.children(dir);
@@ -45,7 +45,7 @@ pub(crate) fn attach_by_path(tracker: &mut Tracker, catalog: &mut Catalog) -> Re
             let Some(node) = is_free.then(|| claim(saved_id)).flatten() else { continue };
             tracker.mirror[id].saved_id = Some(saved_id);
             if tracker.mirror[id].kind() == Kind::Directory {
-                // The directory was not renamed if it or its parent is unchanged: a rename touches both.
+                // A rename updates both the directory and its parent, so it is ruled out if either is old.
                 let has_stayed = tracker.predates_baseline(id) || tracker.predates_baseline(dir);
                 remaining.push((id, saved_id, is_certain && has_stayed));
             } else if is_certain && tracker.predates_baseline(id) && node == tracker.mirror[id].stamp.node {

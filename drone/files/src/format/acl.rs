@@ -1,5 +1,5 @@
-//! Saves do not store POSIX ACLs. With an ACL, a mode's group bits are the mask, the upper limit for named
-//! users and groups. The owning group must not gain those rights, so the saved mode uses its ACL entry.
+//! Computes the mode to save for a file with a POSIX ACL, since saves store no ACLs. Such a file's group bits
+//! are the ACL's mask, which may exceed the owning group's rights, so they are limited to that group's entry.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -10,7 +10,7 @@ const GROUP_TAG: [u8; 2] = [4, 0];
 /// Room for 500 ACL entries, the maximum on ext4.
 const ATTRIBUTE_BYTES_MAX: usize = 4096;
 
-/// Returns true if the group has a permission that others lack. Only then is the ACL worth reading.
+/// Returns true if `mode` gives the group a permission that others lack. If not, the ACL need not be read.
 pub(crate) fn favours_group(mode: u32) -> bool {
     mode & GROUP_BITS & !(mode << 3) != 0
 }

@@ -32,7 +32,7 @@ const CHECKED_FROM: usize = 40;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewSave {
-    /// Must be unique: not even a failed attempt may have used this id.
+    /// The new save's id. It must be unique: not even a failed attempt may have used it.
     pub id: SaveId,
     pub kind: SaveKind,
     pub parent: Option<SaveId>,

@@ -41,7 +41,7 @@ fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> V
     let mut expiries = Vec::new();
     for (index, save) in list.iter().enumerate() {
         let made_ms = save.id.sequence;
-        // The next save may come from a machine whose clock is behind.
+        // Clamp the time at which `save` was superseded, since the next save's machine may have a slow clock.
         let superseded_ms = next.sequence.max(made_ms);
         let midnight_ms = superseded_ms - superseded_ms % DAY_MS;
         let hour_ms = superseded_ms - superseded_ms % HOUR_MS;

@@ -47,7 +47,6 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Creates a directory node that is owned by root and has the mtime `now_ms`.
     pub fn directory(mode: u32, now_ms: u64) -> Self {
         let mtime_seconds = (now_ms / 1000) as i64;
         Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0 }
@@ -175,7 +174,6 @@ impl Tree {
         self.text(self.entries[entry as usize].name)
     }
 
-    /// Returns the index of the entry's node in [`Self::nodes`].
     pub fn node_index(&self, entry: u32) -> usize {
         self.entries[entry as usize].node as usize
     }

@@ -83,7 +83,7 @@ impl Bucket {
         .await
     }
 
-    /// Fails if no cluster ever claimed a `file://` store, whose directory may be an empty mount point.
+    /// Fails if a `file://` store has no `owners` folder, as when its file system is not mounted.
     pub async fn require_root(&self) -> Result<()> {
         let Some(owners) = self.root.as_ref().map(|root| root.join(Folder::Owners.path())) else {
             return Ok(());
@@ -211,7 +211,7 @@ impl Objects for Bucket {
 
     async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>> {
         let listing = self.list_path(&folder.path()).await?;
-        // Owners may be listed even if the store does not exist yet: it then has none.
+        // Fail if the store does not exist, except when listing its owners: a new store just has none.
         if *folder != Folder::Owners {
             self.require_root().await?;
         }

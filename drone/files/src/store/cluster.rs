@@ -207,8 +207,8 @@ impl Controllers {
         }
     }
 
-    /// Resolves once another controller is chosen and the transfer has stalled. A failed readiness probe is
-    /// not enough, since congestion can delay any probe.
+    /// Resolves when a request to `url` should be abandoned: another controller is chosen, and the transfer
+    /// has stalled. A failed readiness probe alone is not enough, since congestion can delay any probe.
     async fn given_up(&self, url: &str, turn: &Turn) {
         loop {
             self.replaced(url).await;

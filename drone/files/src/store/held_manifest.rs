@@ -1,4 +1,4 @@
-//! Keeps a small save out of the store, so that the drone can send it together with its commit.
+//! Holds a small save in memory, so that the drone can send it in the same message that commits the save.
 //!
 //! Only a save that consists of its manifest alone is held back. A larger one must be complete in the store
 //! even if its backend ends first, or the next save could not reuse its data.

@@ -252,8 +252,8 @@ fn host_of(uri: &http::Uri) -> String {
     uri.authority().and_then(|it| it.as_str().rsplit('@').next()).unwrap_or("the store").to_owned()
 }
 
-/// Classifies an error in a response's body. A stalled body is retried, since the store is alive. A stall
-/// before the response is not, since the stalled request has already been sent a second time.
+/// Classifies an error in reading a response's body. A stalled body is retryable, since the store is alive.
+/// In contrast, a stall before the response is final, since that request has already been sent twice.
 fn body_error(host: &str, error: &SendError) -> HttpError {
     match error {
         SendError::Stalled(stall @ Stall::Silent(_)) => {

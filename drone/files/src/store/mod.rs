@@ -123,7 +123,7 @@ impl Store {
         *self.stats.lock()
     }
 
-    /// Returns true if a request is in flight. Each has a timeout, but no [`crate::Progress`] until it ends.
+    /// Returns true if a request is in flight. A request has a timeout, but reports progress only at its end.
     pub fn is_busy(&self) -> bool {
         self.waiting.receiver_count() > 0
     }
@@ -216,7 +216,7 @@ pub struct KeyStore {
 }
 
 impl KeyStore {
-    /// Makes the next save keep its manifest, if small, in `held` and not in the store, as if uploaded.
+    /// Makes the next save put a small manifest into `held` instead of uploading it. The caller must send it.
     #[must_use]
     pub fn holding(self, held: Arc<HeldManifest>) -> Self {
         Self { held: Some(held), ..self }

@@ -58,7 +58,8 @@ impl Folder {
     }
 }
 
-/// One object of a key. Part 0 is the manifest, which may hold blocks for later saves too. Others are packs.
+/// The name of an object of a save. Part 0 is the manifest, which may also hold file data that later saves
+/// use. The other parts are packs of file data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName {
     pub save: SaveId,

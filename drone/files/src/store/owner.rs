@@ -102,8 +102,8 @@ impl Store {
         Ok(self.list(&Folder::Owners).await?.iter().filter_map(|(name, _)| parse_retention(name)).max())
     }
 
-    /// Records a backup's retention in an object whose name makes release 0.5 refuse to write here. The name
-    /// includes the source's `epoch`, since 0.5 accepts a name that it has copied during a restore.
+    /// Records a backup's retention in an object whose name makes release 0.5 refuse to write to the backup.
+    /// The name includes `epoch`, since 0.5 accepts a name that its restore has copied to the source store.
     pub(crate) async fn set_backup_retention(&self, keep_ms: u64, epoch: u64) -> Result<()> {
         let wanted = format!("{RETENTION_PREFIX}{epoch}-{keep_ms}");
         let listing = self.list(&Folder::Owners).await?;

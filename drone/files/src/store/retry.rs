@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long an outage is retried. This is well within the time for which a proxy holds a response.
+/// How long requests are retried in an outage. A proxy holds a response for a save much longer than this.
 const OUTAGE_MAX: Duration = Duration::from_secs(8);
-/// How long a failing deletion is retried. It is short, since nothing waits for one and refusals must show.
+/// How long a failing deletion is retried. It is short: no client waits, and a refusal must be reported.
 const DELETE_OUTAGE_MAX: Duration = Duration::from_secs(3);
 /// Enough retries to hide a closed connection or a brief overload.
 const QUICK_RETRIES_MAX: u32 = 2;
@@ -43,7 +43,8 @@ impl Faults {
         self.has_worked = true;
     }
 
-    /// Returns whether to retry. `own_since` is this request's first failure, which others cannot reset.
+    /// Records a failure, and returns whether to retry. `own_since` remembers when the outage began for this
+    /// request, so that other requests' successes cannot prolong its retries.
     fn note_failure(&mut self, kind: RequestKind, own_since: &mut Option<Instant>, now: Instant) -> bool {
         let since = *own_since.get_or_insert(*self.since[kind as usize].get_or_insert(now));
         let fault_max = if matches!(kind, RequestKind::Delete) { DELETE_OUTAGE_MAX } else { OUTAGE_MAX };

@@ -1,8 +1,8 @@
 //! Admission control and stall detection for the transfers on one link, based on their progress.
 //!
 //! Transfers on a slow link can starve each other for many seconds, and a controller queues some behind
-//! others. A slow transfer's progress therefore also counts for transfers that began with or after it. A
-//! stalled transfer still times out eventually, since later transfers never count for it.
+//! others. So a transfer does not count as stalled while a slow one that began before or with it makes
+//! progress. The progress of later transfers is ignored, so a stalled transfer still times out eventually.
 
 use crate::store::objects::ObjectName;
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 /// A transfer below this size is never queued.
 const SMALL_BYTES: u64 = 32 << 10;
-/// The size limit of the queues for small saves. Larger transfers use the queues for packs.
+/// Transfers up to this size have their own queues, so that small saves do not wait behind large packs.
 const MEDIUM_BYTES_MAX: u64 = 512 << 10;
-/// One concurrent transfer is allowed for each multiple of this rate that the link achieves.
+/// The bandwidth to allow per transfer. The link's measured rate divided by this sets the concurrency.
 const SHARE_BYTES_PER_SECOND: u64 = 128 << 10;
 /// Extra concurrent transfers, which keep the link busy while others wait for a response.
 const SPARE_TRANSFERS: usize = 2;
@@ -23,7 +23,7 @@ const SPARE_TRANSFERS: usize = 2;
 const FIRST_LIMIT: usize = 8;
 /// A transfer that has been moving data for this long counts as limited by the link.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
-/// A longer gap in progress does not count as time spent moving data: the server may have ignored a request.
+/// The longest gap in progress that counts as transfer time. In a longer one, the server may just be idle.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Transfers that begin within this interval may reach the server in any order.
 const REORDER_WINDOW: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ const ADVANCING_MAX: Duration = Duration::from_secs(10);
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// How long the peer may leave the socket's backlog unacknowledged.
 const UNDELIVERED_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time limit of a request that keeps making very slow progress. Each byte moved adds a millisecond.
+/// The base time limit of a transfer that only trickles. Each byte transferred extends it by a millisecond.
 const TRICKLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Copy)]

@@ -53,8 +53,9 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Finds the unneeded objects older than the save `anchor`. Needed are those of `anchor`, of the saves it
-    /// retains at `as_of_ms`, of later saves, and of the checkpoints `named` (read after `anchor`'s commit).
+    /// Finds the objects older than the save `anchor` that can be deleted. Keeps the objects of `anchor`, of
+    /// the saves that it retains at `as_of_ms`, of later saves, and of the checkpoints `named`, which must
+    /// have been read after `anchor` was committed.
     pub async fn garbage(
         &self,
         anchor: SaveId,
@@ -86,14 +87,14 @@ impl KeyStore {
                 Err(FilesError::Damaged(_)) if present.contains(&id) => {
                     garbage.retain(|object| object.save > id)
                 }
-                // A cluster restored from a backup can name a checkpoint that has been deleted since.
+                // Skip a deleted checkpoint, which a cluster restored from a backup can still name.
                 Err(FilesError::Damaged(_)) => {}
                 result => result?,
             }
         }
-        // Spare the objects of saves after `anchor`: if this collection is overdue, a restore may refer to a
+        // Keep the objects of saves after `anchor`: if this collection is overdue, a restore may refer to a
         // save that has expired since. Skip damaged manifests, which would block collection forever. Read
-        // only the first and last save of a generation, since the others need no further old objects.
+        // only each fencing token's first and last save, since the others need no further old objects.
         let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
         let ends =
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);

@@ -22,7 +22,7 @@ type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to verify chunk hashes, which needs the file listing. Replicas verify whole objects instead.
+    /// Whether to verify each copied chunk's hash. Replicas of the built-in store verify whole objects.
     pub is_verified: bool,
     pub objects_at_once: usize,
 }
@@ -90,7 +90,7 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy older saves' manifests last: until this save's exists, one could pass for the newest.
+        // Copy older saves' manifests last: until this save is complete, one could pass for the latest save.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
@@ -136,8 +136,8 @@ impl KeyStore {
 
     /// Reads a manifest, or returns `None` if it is missing, damaged or truncated.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
-        // Ask for the size first. In the built-in store, a majority of controllers can then tell that the
-        // object is missing, whereas a read needs all of them for that.
+        // Ask for the size before reading. The built-in store can report a missing object to a size request
+        // with a majority of the controllers, but to a read only if all of them respond.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
         match self.manifest(id).await {
             Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),

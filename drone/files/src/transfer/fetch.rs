@@ -15,7 +15,7 @@ use holdfast_types::files::SaveId;
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-/// The longest read whose chunks are copied to another buffer. The memory budget counts only the copy.
+/// The size limit of a request whose chunks get copied elsewhere. The memory budget counts only the copy.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
 /// The limit on a transfer's concurrent requests in `read_chunks`.
 pub(crate) const REQUESTS_MAX: usize = 8;
@@ -193,7 +193,7 @@ impl KeyStore {
     }
 }
 
-/// Reserves `bytes` of memory for a listing. Returns `prefix`'s data, unless it was freed in order to wait.
+/// Reserves `bytes` of memory for a listing, freeing `prefix` if it must wait. Returns what `prefix` holds.
 async fn admit(bytes: usize, prefix: &mut Prefix, transfer: &Transfer) -> Bytes {
     if bytes > SMALL_TREE_BYTES && !transfer.try_allow_large_tree(bytes) {
         *prefix = None;

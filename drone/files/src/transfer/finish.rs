@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) struct Content {
     pub listing: NewListing,
     pub tail: Option<Pack>,
-    /// The manifest's own index in the inventory, if it ends with chunks (`tail`).
+    /// The manifest's index among the save's objects. Set only if the manifest holds chunks (`tail`).
     pub tail_slot: Option<u32>,
     pub bytes: u64,
     pub files: u64,

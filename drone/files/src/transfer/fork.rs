@@ -18,8 +18,8 @@ const OBJECTS_AT_ONCE: usize = 4;
 impl KeyStore {
     /// Writes a save that has the content and the time of the save `from` of `source`.
     ///
-    /// `is_checked` means that the cluster's record is current, so `new.parent` is this key's last save.
-    /// Otherwise, if the store has files unknown to the cluster, writes nothing and returns `None`.
+    /// `is_checked` means that `new.parent` is known to be this key's last save. Without it, the store is
+    /// checked first: if the key has files that the cluster does not know, writes nothing and returns `None`.
     pub async fn fork(
         &self,
         source: &Self,
@@ -29,7 +29,7 @@ impl KeyStore {
     ) -> Result<Option<Save>> {
         if !is_checked && let Some(largest) = self.largest().await? {
             if largest.kind != SaveKind::Delete {
-                // A save of the same generation is the result of an earlier attempt at this fork.
+                // Return a save with the same fencing token, which an earlier attempt at this fork wrote.
                 return Ok((largest.id.generation == new.id.generation).then_some(largest));
             }
             new.parent = new.parent.max(Some(largest.id));
@@ -67,7 +67,7 @@ impl KeyStore {
             futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
         }
         let earlier = self.earlier(None, &new).await?;
-        // If the source came from an archive, date the fork so that `is_from_archive` is true for it too.
+        // Date a fork of an imported archive by its own id, which is how `is_from_archive` recognises one.
         let as_of_ms = if manifest.save.is_from_archive() { new.id.sequence } else { manifest.save.as_of_ms };
         let save = Save { id: new.id, kind: new.kind, as_of_ms, ..manifest.save };
         Ok(Some(self.put_manifest(save, earlier, listing, Bytes::new()).await?.save))

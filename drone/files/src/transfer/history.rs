@@ -1,8 +1,8 @@
 //! Finds a key's saves in the store.
 //!
-//! Each manifest lists the earlier saves that it retains. If a manifest is damaged or missing, the list in
-//! the newest readable one before it is used. This fallback must not cross a deletion, so a deletion has a
-//! second object, its *marker*. A key only goes back to a save found this way if an operator names it.
+//! Each manifest lists the earlier saves that it retains. If a manifest is damaged or missing, the newest
+//! readable older manifest supplies the list. This fallback must not revive deleted files, so a deletion also
+//! writes a *marker* object. A key is restored to a save found by the fallback only if an operator names it.
 
 use crate::format::retention;
 use crate::store::KeyStore;
@@ -31,8 +31,8 @@ pub(crate) fn marked_deletion(listing: &[(ObjectName, u64)], id: SaveId) -> Opti
     Some(Save { id, kind: SaveKind::Delete, as_of_ms: id.sequence, bytes: 0, files: 0 })
 }
 
-/// Returns true if a lost drone uploaded `older` late, so that the key resumed without it in `next`. A resume
-/// has the `as_of_ms` of the save that it resumed from, so such an upload is newer than that.
+/// Returns true if `next` resumed the key from a save before `older`, because a lost drone uploaded `older`
+/// too late. A resume inherits `as_of_ms` from the save that it resumed from, so `older` has a later one.
 fn is_abandoned_upload(older: &Save, next: &Save) -> bool {
     next.kind == SaveKind::Resume && older.as_of_ms > next.as_of_ms
 }

@@ -34,7 +34,6 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// Creates a packer whose packs are numbered after `last_sent`.
     pub fn new(
         transfer: Arc<Transfer>,
         last_sent: ObjectName,
@@ -53,7 +52,7 @@ impl Packer {
         if self.uploads.is_closed() { Err(cancelled()) } else { self.transfer.step(bytes) }
     }
 
-    /// Counts a name or block in a full save's file listing. Waits for memory once the listing is large.
+    /// Counts a name or block toward the size of a full save's listing. Waits for memory once that is large.
     pub fn grow(&mut self, bytes: usize) -> Result<()> {
         self.steps += 1;
         if self.steps > SMALL_LISTING_STEPS && !self.transfer.try_allow_large_tree(LARGE_LISTING_BYTES) {

@@ -38,7 +38,7 @@ pub(crate) struct SaveWriter<'a> {
     last_part: u32,
 }
 
-/// A save's manifest, and its own index in the inventory if it holds chunks.
+/// A written manifest and, if it holds chunks, its index among the save's objects.
 type Written = (Manifest, Option<u32>);
 
 impl<'a> SaveWriter<'a> {

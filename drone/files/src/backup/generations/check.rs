@@ -42,7 +42,6 @@ impl KeyStore {
         }
     }
 
-    /// Reads the manifest of a save, and checks it as [`Self::check_listed`] does.
     pub(super) async fn listed_save(&self, id: SaveId, listing: &[(ObjectName, u64)]) -> Result<Manifest> {
         let manifest = self.manifest(id).await?;
         self.check_listed(&manifest, listing).map(|()| manifest)
@@ -63,7 +62,7 @@ impl KeyStore {
             }
         }
         if read.repaired_objects > 0 {
-            // Recheck the damaged saves: repairing a later save may have restored an earlier save's listing.
+            // Recheck the damaged saves: an object repaired for one save may hold an earlier one's listing.
             for id in Vec::from_iter(read.damage.keys().copied()) {
                 if finding(self.read_in_full(id, source, &mut read).await)?.is_ok() {
                     read.damage.remove(&id);

@@ -67,7 +67,8 @@ impl GenerationIndex {
             last.superseded_ms = Some(self.clock_ms);
         }
         self.generations.push(new);
-        // A later generation replaces an earlier one only if it is as complete, in keys and controller state.
+        // Keep each hour's and day's last generation. If it has failed keys or lacks the controllers' state,
+        // also keep the last one without that flaw.
         let mut covered = HashSet::new();
         self.generations.reverse();
         self.generations.retain(|it| {
@@ -82,7 +83,7 @@ impl GenerationIndex {
             };
             let [is_hourly, is_daily] = [HOUR_MS, DAY_MS].map(&mut is_last_of);
             let Some(superseded_ms) = it.superseded_ms else { return true };
-            // Keep the last good generation before the new one, whose run may still find damage.
+            // Keep the last good earlier generation, since this run may yet find the new one damaged.
             let is_last_good = is_last_of(u64::MAX);
             let age_ms = self.clock_ms.saturating_sub(superseded_ms);
             let is_scheduled = age_ms < HOUR_MS || (is_hourly && age_ms < DAY_MS) || is_daily;

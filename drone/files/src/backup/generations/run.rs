@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const KEYS_AT_ONCE: usize = 8;
 const DEFAULT_KEEP_MS: u64 = 7 * DAY_MS;
-/// Each key's saves are read and verified once in this period: a week, less a day for late runs.
+/// How often each key's saves are read and verified. The goal is weekly, with a day to spare for late runs.
 const READ_PERIOD_MS: u64 = 6 * DAY_MS;
 const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
 /// After this long, a backup run starts verifying no further key, because other runs may be waiting.
@@ -54,7 +54,7 @@ pub struct BackupReport {
     pub notices: Vec<String>,
 }
 
-/// The result of checking a key's manifests against its listing.
+/// A key's size, incomplete saves and garbage, found by comparing its manifests with its stored objects.
 #[derive(Default)]
 struct KeySurvey {
     bytes: u64,
@@ -92,7 +92,7 @@ impl<'a> BackupRun<'a> {
         self.keep_ms
     }
 
-    /// Backs up a key's latest save and checkpoints. Returns the bytes, or `None` if nothing changed.
+    /// Backs up a key's latest save and checkpoints. Returns the bytes copied, or `None` if no save is new.
     pub async fn copy(
         &self,
         key: &KeyStore,
@@ -363,7 +363,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
         let manifest = finding(key.manifest(save.id).await)?.ok();
         match &manifest {
             Some(manifest) => manifest.objects().for_each(|name| _ = survey.garbage.remove(&name)),
-            // The damaged manifest may still be repaired, and can refer to any object up to its own save.
+            // Keep all objects up to this save: its damaged manifest may be repaired, and need any of them.
             None => survey.garbage.retain(|name| name.save > save.id),
         }
         if manifest.is_none_or(|manifest| key.check_listed(&manifest, listing).is_err()) {

@@ -126,7 +126,7 @@ impl Backup {
                 (Ok(manifest), _) => kept.advance(manifest.save, &manifest.earlier, hold, now),
                 (Err(_), Some(deletion)) => kept.advance(deletion, &[], hold, now),
                 (Err(why), None) if known.is_none() => kept.unreadable = Some((id, why)),
-                // Not a complete save: an unfinished backup run copied this manifest only for its chunks.
+                // Skip this incomplete save: an unfinished backup run copied its manifest only for its data.
                 (Err(_), None) => {}
             }
         }
@@ -176,7 +176,8 @@ impl Backup {
         for number in numbers {
             problems.extend(finding(self.store.get_controller_backup(number, std::io::sink()).await)?.err());
         }
-        // Report unknown folders only if the backup has no index. Otherwise an interrupted run left them.
+        // Report unknown key folders only if the backup has no index. With an index, they are just leftovers
+        // of an interrupted run.
         if generations.is_empty()
             && let Some(bucket) = &self.store.bucket
         {

@@ -71,7 +71,8 @@ impl Tracker {
         Ok(())
     }
 
-    /// Counts a metadata change as missed if inotify has not reported it and can no longer do so.
+    /// Compares an inode's metadata with the recorded one. A difference counts as a missed change if it is
+    /// too old for its inotify event to be still on the way.
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();

@@ -46,7 +46,7 @@ impl DirectWrites {
         }
         let stamp = Stamp::of(&rustix::fs::fstat(file)?).ok_or(ErrorKind::InvalidInput)?;
         let len = stamp.node.size.min(SCRATCH_BYTES_MAX);
-        // On ext4, the wait for direct writes opens the file for writing, so executing it would fail.
+        // Detect a just-written executable. On ext4 the wait opens it for writing, which would fail an exec.
         let is_new_program = stamp.node.mode & 0o111 != 0 && !stamp.is_past();
         let result = match rustix::fs::fstatfs(file)?.f_type as u32 {
             // A write that lands in an empty file changes its size, which is a part of the stamp.

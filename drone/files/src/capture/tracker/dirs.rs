@@ -37,7 +37,7 @@ impl Dirs {
         self.root.as_fd()
     }
 
-    /// Clears the cache. Call this after a known inode's name has changed in the mirror.
+    /// Drops the cached directory descriptor. Call this after recording that a known inode was renamed.
     pub(super) fn forget(&mut self) {
         self.last = None;
     }

@@ -21,7 +21,7 @@ pub(crate) struct Mirrored {
     /// The inode's links as (directory, name), sorted. A directory has at most one.
     pub links: SmallVec<(Id, Name), 1>,
     pub saved_id: Option<SavedId>,
-    /// True if this directory's names may differ from the mirror's without any event to report it.
+    /// True if this directory must be listed again, since its entries may have changed without an event.
     pub needs_listing: bool,
     /// True if this file's metadata stamp was read while the backend was paused, and has not changed since.
     /// Its timestamp was already old enough then that any later write would change it.
@@ -76,7 +76,6 @@ impl IndexMut<Id> for Mirror {
 }
 
 impl Default for Mirror {
-    /// Creates a mirror with a placeholder for the root.
     fn default() -> Self {
         Self {
             inodes: vec![Mirrored::new((0, 0), Stamp::none())],
@@ -203,7 +202,6 @@ impl Mirror {
         self.text_bytes += name.len();
     }
 
-    /// Removes a name, and returns the inode that had it.
     pub(super) fn unlink(&mut self, dir: Id, name: &Name) -> Option<Id> {
         let link = (dir, name.clone());
         let id = self.children.remove(&link)?;

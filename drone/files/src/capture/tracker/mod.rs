@@ -87,8 +87,8 @@ pub(crate) struct Changes {
     pub doubtful: BTreeSet<Id>,
     /// The files read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save that the mirror's saved ids refer to. It has the content of every file that is not `unread`,
-    /// `doubtful` or `captured`.
+    /// The save that the inodes' `saved_id`s refer to. It has the current content of every file that is not
+    /// in `unread`, `doubtful` or `captured`.
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
@@ -113,7 +113,7 @@ pub(crate) struct Tracker {
     pub changes: Changes,
     /// When the directory last equalled the save that the first scan compares it with, if that is known.
     baseline: Option<Baseline>,
-    /// True until the first scan is complete. Meanwhile, inodes older than `baseline` are not changes.
+    /// True until the first scan is complete. That scan treats inodes older than `baseline` as unchanged.
     is_first_scan: bool,
     watches: Option<Watches>,
     candidates: BTreeSet<Id>,
@@ -210,7 +210,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // Ignore a directory's mtime except in the first scan, where only it reveals a deletion.
+            // Ignore a directory's mtime, except in the first scan, which has no other sign of a deletion.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }

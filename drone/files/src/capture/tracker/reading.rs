@@ -1,4 +1,4 @@
-//! Opens a tracker's files, and decides whether a read stays valid as long as the stamp is unchanged.
+//! Opens tracked files, and decides whether a read stays valid while their metadata (*stamp*) is unchanged.
 //!
 //! A read can be trusted if the stamp is too old to hide a change (not *fresh*) and no write is in progress.
 //! A read lease proves the latter. If the file is open for writing, each kind of write has to be ruled out:
@@ -35,7 +35,7 @@ use std::path::Path;
 const F_SETSIG: libc::c_int = 10;
 /// A read of a file in use rechecks its metadata after this many blocks, and aborts if that has changed.
 const BLOCKS_PER_CHECK: usize = 256;
-/// With more files than this, try a read lease to rule out writers before a flush, which waits for the disk.
+/// With more files than this to flush, each is first tested for writers, which may spare its slow flush.
 const WRITEBACKS_MAX: usize = 8;
 
 /// Caches the queries about the writers' mappings and direct I/O during one pass over the files.
@@ -47,8 +47,8 @@ pub(crate) struct WriterCache<'a> {
 }
 
 impl<'a> WriterCache<'a> {
-    /// Call this only when no file has a [very recent](Stamp::is_fresh) timestamp, so that one query about
-    /// the writers holds for all files.
+    /// Creates an empty cache. No file may have a [very recent](Stamp::is_fresh) timestamp, or one query
+    /// about the writing processes would not hold for all files.
     pub fn new(writers: Option<&'a dyn Writers>) -> Self {
         Self { writers, may_write_directly: OnceCell::new(), mapped: OnceCell::new() }
     }
@@ -75,8 +75,8 @@ pub(crate) enum ReadMode<'a> {
     Stop,
     /// The writers are running. A read lease is tried on idle files, or on all if they are too many to flush.
     Running { witness: &'a WriterCache<'a>, are_many: bool },
-    /// The writers are running. The file was found not to be memory-mapped, and was write-protected, after
-    /// its timestamps became too old to hide a change.
+    /// The writers are running, but the file is not memory-mapped and has been flushed. Both were ensured
+    /// after its timestamps became too old to hide a change.
     Unmapped { witness: &'a WriterCache<'a> },
 }
 
@@ -237,8 +237,8 @@ impl Tracker {
         }
     }
 
-    /// Tries to replace the polling of a file with an inotify watch, which needs the file to have no writer.
-    /// Its content must be known. Returns false to defer the visit.
+    /// Switches a file from polling to an inotify watch, if no process has it open for writing. The file's
+    /// content must already have been read. Returns false if the visit must be retried later.
     pub(super) fn visit_to_watch(&mut self, dirs: &mut Dirs, id: Id) -> Result<bool> {
         self.unwatch(id);
         let Some((file, _)) = self.find(dirs, id, |dir, name| open_file(dir, name))? else {

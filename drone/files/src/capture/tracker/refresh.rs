@@ -43,7 +43,7 @@ impl Tracker {
         self.tasks.append(&mut self.later);
         self.run_tasks(&mut dirs, pace)?;
         if self.mirror.first_orphan().is_some() && !self.has_answer() {
-            // An inode has lost its name. If it was renamed, its new name may have arrived by now.
+            // Read the inotify events again: an inode that has lost its last name may just have been renamed.
             self.drain();
             self.tasks.append(&mut self.later);
             self.run_tasks(&mut dirs, pace)?;

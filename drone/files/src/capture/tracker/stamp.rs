@@ -47,7 +47,7 @@ pub(super) fn has_fine_times(dir: &Path) -> bool {
             }
             exact += usize::from(changed >= began);
         }
-        // Only most writes need a fine-grained time, since the first in each clock tick gets a coarse one.
+        // Require fine-grained times of most writes, not all: the first in each clock tick gets a coarse one.
         Ok(exact > PROBE_WRITES / 2)
     };
     probe().unwrap_or(false)

@@ -5,7 +5,7 @@ use crate::store::objects::ObjectName;
 use holdfast_types::files::SaveId;
 use std::collections::BTreeMap;
 
-/// A save refers to at most this many objects, plus two for each pack that its chunks would fill.
+/// The base limit on the objects that a save refers to. Each [`PACK_BYTES`] of its data allows two more.
 const OBJECTS_BASE_MAX: u64 = 32;
 /// A code upload with at most this many new bytes may put off compaction, up to [`DEFERRED_OBJECTS_MAX`].
 const SMALL_UPLOAD_BYTES: u64 = 512 << 10;
@@ -121,7 +121,7 @@ impl Inventory {
         let used: u64 = slots.iter().map(|slot| slot.used).sum();
         let unused: u64 = slots.iter().map(|slot| slot.object.size().saturating_sub(slot.used)).sum();
         let mut objects_max = OBJECTS_BASE_MAX + 2 * used / PACK_BYTES as u64;
-        // Estimate the objects still to write. A pack may be a block short, and the manifest adds one.
+        // Estimate the objects needed for `unsent` bytes: packs that may be a block short, plus the manifest.
         let to_come = |unsent: u64| unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
         let own_packs = slots.extract_if(.., |slot| slot.object.save == own).map(|slot| slot.object.len);
         unsent += own_packs.map(u64::from).sum::<u64>();
@@ -176,8 +176,8 @@ impl Slot {
         Self { object, references: 0, used: 0, is_leaving: false }
     }
 
-    /// Returns true if under 40 % of the object is used, or less than its manifest's overhead. A limit of 50
-    /// % would make most saves of a database copy a block, as they use just under half of the last object.
+    /// Returns true if the object's used bytes are under 40 %, or fewer than its manifest's overhead. With
+    /// 50 %, most saves of a database would copy a block, as they use just under half of the previous object.
     fn is_wasteful(&self) -> bool {
         5 * self.used < 2 * u64::from(self.object.len) || self.used < self.object.start.into()
     }
