@@ -6,7 +6,7 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 
-/// A timer sleeps for the whole remaining time if it is below this, and otherwise for half of it.
+/// With less time than this left, a timer is armed for all of it. With more, it is armed for half.
 const FINE_MS: i64 = 100;
 /// If setting a timer takes longer than this, the machine was suspended in between.
 const SET_MS_MAX: i64 = 5;

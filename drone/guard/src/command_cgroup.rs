@@ -65,7 +65,6 @@ impl ControlGroup {
         &self.dir
     }
 
-    /// Opens `cgroup.procs` for [`enter`].
     pub(crate) fn entrance(&self) -> io::Result<File> {
         File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
@@ -100,9 +99,9 @@ impl ControlGroup {
                 Ok(setsid().map(drop)?)
             });
         }
-        // The guard kills and reaps this shell like any other child, once the cgroup is empty.
+        // Drop the shell's handle: the guard kills and reaps it like any child once the cgroup is empty.
         shell.spawn()?;
-        // The shell acts when this pipe closes, so leak it. The command's copy is closed by its exec.
+        // Leak the pipe, since the shell kills the cgroup when it closes. The command's exec closes its copy.
         std::mem::forget(kept_open);
         Ok(())
     }
@@ -122,7 +121,6 @@ impl ControlGroup {
         Ok(events.is_none_or(|events| events.lines().any(|line| line == "populated 0")))
     }
 
-    /// Sends SIGTERM to every process in the cgroup.
     pub(crate) fn term(&self) -> io::Result<()> {
         let look = || {
             let mut members = Vec::new();

@@ -51,8 +51,8 @@ const CALL_MS_MAX: i64 = 2_000;
 const CALL_INTERVAL_MS: i64 = 100;
 /// How long the engine may report a container as running while its init is not visible here.
 const UNSEEN_MS_MAX: i64 = 5_000;
-/// How long to wait for the engine to report the exit code, after a normal exit and after a kill. A busy
-/// engine takes seconds to record an exit, and without the code a clean exit counts as a failure.
+/// How long to wait for the engine to report the exit code of a container that was not killed. A busy engine
+/// takes seconds to record an exit, and without the code a clean exit counts as a failure.
 const EXIT_CODE_MS_MAX: i64 = 10_000;
 const EXIT_CODE_KILLED_MS_MAX: i64 = 300;
 
@@ -208,7 +208,7 @@ struct ContainerGuard {
     /// True if SIGTERM is due, and this process lacks the permission to send it.
     term_by_engine: bool,
     engine_says_running: bool,
-    /// True once the container's processes were visible here. Only then does an empty scan prove anything.
+    /// True once the guard has seen the container's processes. Until then, an empty scan proves no exit.
     seen: bool,
 }
 
@@ -317,8 +317,8 @@ impl ContainerGuard {
                 if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
                     log_line(&format!("cannot scan for the processes to terminate: {e}"));
                 }
-                // `docker-init` would forward a second SIGTERM, which makes many programs skip their
-                // clean-up. Send it signal 0 instead, which only checks the permission to signal it.
+                // Send `docker-init` only signal 0, a permission check. It would forward SIGTERM to a child
+                // that already got one, and a second SIGTERM makes many programs skip their clean-up.
                 let passes_on = processes::has_name(init.pid, c"docker-init").unwrap_or(false);
                 if let Err(e) = init.signal(if passes_on { 0 } else { libc::SIGTERM }) {
                     log_line(&format!("cannot signal init, so the engine sends SIGTERM: {e}"));

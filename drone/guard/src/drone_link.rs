@@ -180,7 +180,7 @@ impl Input {
         })
     }
 
-    /// Records the lease length, which only the first update sets. Returns the update, clamped to it.
+    /// Takes the lease length from the drone's first update. Returns the update with its deadlines clamped.
     pub(super) fn armed(&mut self, update: Update) -> Update {
         self.expiry_ms = update.expiry_ms.unwrap_or(EXPIRY_MS_MAX).min(EXPIRY_MS_MAX);
         self.owes_answer = update.acknowledge;

@@ -28,7 +28,6 @@ impl Answer {
         (200..300).contains(&self.status)
     }
 
-    /// Returns the engine's error message, with the status code.
     pub fn message(&self) -> String {
         #[derive(Deserialize)]
         struct Message {

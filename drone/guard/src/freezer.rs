@@ -82,10 +82,10 @@ impl Freezer {
     }
 
     /// Returns the inode numbers of all shared file mappings. The processes keep running, so a mapping that
-    /// is moved meanwhile can be missed, but not one that is in a page fault, which keeps it from moving.
+    /// moves meanwhile can be missed. A mapping with a page fault in progress cannot move, so it is found.
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
-        // List twice, since one listing can miss a process whose parent exits meanwhile. A process that is
-        // forked meanwhile does not matter, since its first write to each page faults.
+        // List the processes twice, since one listing can miss a process whose parent exits meanwhile.
+        // Missing a newly forked process is harmless, since its first write to each mapped page faults.
         let mut members = match self {
             Self::Cgroup(top) => {
                 let mut threads = cgroup_threads(top)?;

@@ -16,7 +16,7 @@ use std::{fs, io, thread};
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const EMPTY_LOOKS: u32 = 2;
-/// A scan's failure is logged only after this many, since an exiting process can make a scan fail.
+/// How many scans must fail before a failure is logged. An exiting process can make a few scans fail.
 const FAILURES_BEFORE_LOG: u32 = 20;
 
 #[derive(Debug, Default)]
@@ -53,8 +53,8 @@ impl Hunt {
     }
 }
 
-/// Returns the children that a scan misses. With `hidepid`, `/proc` hides a process that has changed its user
-/// or forbids core dumps, but still lists it as a child if the kernel has `CONFIG_PROC_CHILDREN`.
+/// Returns this process's children that have no entry in `/proc`. `hidepid` hides a process that has changed
+/// its user or forbids core dumps, but the parent's `children` file (`CONFIG_PROC_CHILDREN`) still lists it.
 pub fn hidden_children() -> io::Result<Vec<i32>> {
     let mut hidden = Vec::new();
     for thread in fs::read_dir("/proc/self/task")? {

@@ -213,7 +213,6 @@ pub(super) fn open_tree(dir: impl AsFd, path: &CStr, flags: libc::c_int) -> nix:
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Mounts `tree`, a clone from [`open_tree`], on `target`.
 pub(super) fn move_mount(tree: OwnedFd, target: &CStr) -> nix::Result<()> {
     let fd = tree.as_raw_fd();
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH;

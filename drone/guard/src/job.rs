@@ -60,7 +60,7 @@ pub struct Job {
 pub(crate) struct GracePeriod {
     pub(crate) next_check: i64,
     ends_at: i64,
-    /// Until this time, a live process in `worker_groups` postpones `ends_at`.
+    /// Until this time, the grace period is extended while any process in `worker_groups` is alive.
     clean_up_until: i64,
     /// The process groups that get time to clean up: that of `holdfast run`, and the main process's own.
     worker_groups: [Option<Pid>; 2],
@@ -89,8 +89,8 @@ impl GracePeriod {
 }
 
 impl Job {
-    /// Starts the grace period after the process `main` has ended with the shell's exit code `code`. A shell
-    /// dies of SIGTERM at once while its worker still cleans up, so that code allows a longer period.
+    /// Starts the grace period after the process `main` has exited with `code`. If SIGTERM killed it, the
+    /// period can be extended, since a wrapper shell dies at once while its child is still cleaning up.
     pub(crate) fn grace_period(&self, main: Pid, code: i32) -> GracePeriod {
         let now = boot_ms();
         GracePeriod {
@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // `unshare` cannot be undone, so a failure to start init is final. In the namespace, the command
-            // gets the guard's PID, so that `/tmp/file.$$` differs between concurrent commands.
+            // Start a PID namespace's init. A failure is final, since `unshare` cannot be undone. The command
+            // gets the guard's PID number there, so that `/tmp/file.$$` differs between concurrent commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };

@@ -21,13 +21,13 @@ use std::path::Path;
 
 pub(crate) struct Launch {
     groups: Option<BackendGroups>,
-    /// The guard's PID. `None` in a PID namespace, where the guard is invisible and init dies with it.
+    /// The guard's PID, to check that it is alive. `None` in a PID namespace, which dies with the guard.
     parent: Option<Pid>,
     /// The sandbox to join. If set, it replaces `isolation` and `host_name`.
     sandbox: Option<SandboxEntrance>,
     isolation: Option<Isolation>,
     host_name: Option<String>,
-    /// The part of the working directory's path to enter before switching users. `rest_of_cwd` follows.
+    /// The start of the working directory's path, entered before switching users. `rest_of_cwd` is the rest.
     own_dir: Option<CString>,
     rest_of_cwd: Option<CString>,
     pub user: Option<Credentials>,
@@ -114,7 +114,7 @@ impl Launch {
         setsid()?;
         die_with(self.parent)?;
         SetupStage::Isolation.mark(self.enter_namespaces())?;
-        // Change directory first, since the backend's user may be unable to traverse the data directory.
+        // Change directory before switching to the backend's user, who may be kept out of the data directory.
         if let Some(own) = &self.own_dir {
             SetupStage::WorkingDirectory.mark(change_dir(own))?;
         }

@@ -59,7 +59,7 @@ fn run(streams: Streams) -> io::Result<()> {
     let _ = prctl::set_name(c"holdfast-guard");
     // Block all signals, to survive Ctrl-C, hang-ups and a drone's stop. Children unblock them again.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)?;
-    // Cache now whether priorities may be raised: the check may fork, which must precede the PID namespace.
+    // Cache whether priorities may be changed. The check may fork, so do it before creating a PID namespace.
     precedence::is_allowed();
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
@@ -75,7 +75,7 @@ fn run(streams: Streams) -> io::Result<()> {
     }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
-    // Hold the network namespaces before listening, so that a later drone that finds this guard finds them.
+    // Open the network namespaces before listening: a restarted drone expects them in any guard that answers.
     let _port = network::hold(&arm).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("its network: {e}") });
         report(&Report::Gone);
@@ -108,8 +108,8 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
-    // The deadline's timer kills this guard, unless that would orphan uncontained processes. It then only
-    // resumes the guard, in case it was stopped.
+    // Choose the deadline timer's signal. SIGKILL ends the guard, and with it a contained backend. It would
+    // orphan an uncontained backend, so then use SIGCONT, which resumes the guard in case it was stopped.
     let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
     let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
@@ -176,7 +176,8 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        // In a user namespace, the guard cannot leave the PID namespace, which rules out a logging thread.
+        // Leave the backend's PID namespace, so that the guard can start threads. That is impossible from a
+        // user namespace, so the guard then runs without a logging thread.
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
@@ -305,8 +306,8 @@ impl Guard {
                 check_deadline(start_before)
             });
         }
-        // `spawn` blocks until the exec, which a hung file system may delay forever. Meanwhile init or the
-        // watchdog enforces the deadline, and their kill also ends this wait.
+        // `spawn` blocks until the exec, which a hung file system may delay forever. Meanwhile the
+        // namespace's init or the watchdog enforces the deadline by killing the child, which ends this wait.
         let child = command.spawn().map_err(|e| match e.raw_os_error() {
             Some(libc::ETIME) => late(),
             _ => {
@@ -346,8 +347,8 @@ impl Guard {
         self.killing = true;
         kill_all(&self.container, self.backend);
         self.grace = None;
-        // Cancel the timer that would kill this guard, so that it survives to report the outcome. Keep it
-        // under ptrace, which has no watchdog: one pass over a growing process tree may miss a process.
+        // Cancel the timer that would kill this guard, so that it can report the outcome. With ptrace, keep
+        // it as a fallback: there is no watchdog, and one pass over a growing tree may miss a process.
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
@@ -444,7 +445,7 @@ impl Guard {
         }
         let hard_at = self.timeline.hard_at();
         self.deadline.set(hard_at);
-        // Once the kill is due, leave the timer: a past time would kill the guard before its last report.
+        // Rearm the timer only until the kill is due: a past time would kill the guard before it reports.
         if !self.killing && boot_ms() < hard_at {
             let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
             self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;

@@ -49,7 +49,6 @@ impl OpenFiles {
         Ok((before, after))
     }
 
-    /// Returns how many backends this limit allows.
     pub fn backends(self) -> u64 {
         self.soft.saturating_sub(FILES_RESERVED) / FILES_PER_BACKEND
     }

@@ -124,7 +124,7 @@ pub(crate) fn own_group(deadline: &SharedDeadline) -> io::Result<Container> {
 
 pub(crate) fn tree(problem: String, deadline: &SharedDeadline) -> Container {
     let guard = Pid::this();
-    // Scan only while the guard is alive: afterwards its PID may be reused.
+    // Kill the guard's descendants only while the guard is alive, since afterwards its PID may be reused.
     let look = || Ok(Pid::parent() == guard && kill_descendants(guard, Some(Pid::this()))?);
     let watchdog = watchdog::start(c"holdfast-watch", deadline, || Hunt::run(look))
         .inspect_err(|e| log_line(&format!("no watchdog, so only the guard enforces the deadline: {e}")));
@@ -215,8 +215,8 @@ pub(crate) fn start_init(
                 // Obey only the guard. As a sender outside the namespace, it has the PID 0.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    // Do not forward SIGTERM for `holdfast run`: one that is sent to all processes reaches
-                    // its command anyway.
+                    // Forward SIGTERM only to a backend. When SIGTERM is sent to all processes, the command
+                    // of `holdfast run` receives it directly.
                     let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && purpose == InitFor::Backend;
                     if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
@@ -225,7 +225,7 @@ pub(crate) fn start_init(
                     }
                 }
                 while let Ok(Some(_)) = processes::reap(None) {}
-                // The last process to exit is init's child, so its SIGCHLD triggers this check.
+                // Finish once init is alone. The last to exit is its child, so SIGCHLD triggers this check.
                 main_has_ended && kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
             };
             match until_deadline(deadline, is_done) {
@@ -246,7 +246,7 @@ pub(crate) fn start_init(
 
 /// Sends SIGTERM once to every process of the backend.
 pub fn term_all(container: &Container, backend: Option<Pid>) {
-    // Fall back to `kill`: the command of `holdfast run` usually leads no process group.
+    // Signal the main process's group, or just the process if it leads none, as is usual in `holdfast run`.
     let term_main =
         || backend.map(|main| killpg(main, Signal::SIGTERM).or_else(|_| kill(main, Signal::SIGTERM)));
     match container {

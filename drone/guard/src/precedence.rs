@@ -12,8 +12,8 @@ use std::sync::OnceLock;
 
 /// A backend's `oom_score_adj`: the OOM killer counts it as if it used another half of all memory.
 pub const BACKEND_OOM_SCORE_ADJ: i64 = 500;
-/// The shortest time slice, in nanoseconds. Since Linux 6.12, a task with a short slice runs sooner after
-/// waking. Only a cgroup or a real-time policy bounds the wait; a slice or a nice value does not.
+/// The time slice to request, in nanoseconds: the kernel's minimum. Since Linux 6.12, a task with a short
+/// slice runs sooner after waking. That is no guarantee: only a cgroup or a real-time policy bounds the wait.
 const SLICE_NS: u64 = 100_000;
 const RESET_ON_FORK: u64 = 1;
 const NICE_LOWEST: i32 = 19;

@@ -51,9 +51,9 @@ pub fn all() -> io::Result<Vec<Process>> {
     Ok(all)
 }
 
-/// Like [`all`], but also finds children that `hidepid` hides: other users' processes, and those that are not
-/// dumpable, such as `ssh-agent`. A hidden process is listed, with only its PID and parent, if the parent is
-/// visible. A subreaper finds the rest once it has killed their parents.
+/// Lists all processes, including those that `hidepid` hides: other users', and non-dumpable ones such as
+/// `ssh-agent`. A hidden process is found only if its parent is visible, and has only its PID and parent set.
+/// Its own hidden children are found once it is killed and a subreaper has adopted them.
 pub fn lineage() -> io::Result<Vec<Process>> {
     let visible = |pid| match one(pid) {
         Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(None),
@@ -112,7 +112,7 @@ pub fn below(root: i32) -> io::Result<Vec<Process>> {
     let walk = || {
         let pids = walk_descendants(root).ok()?;
         let found = pids.iter().map(|pid| one(*pid).ok()?).collect::<Option<Vec<_>>>()?;
-        // Walk twice: an exiting process reparents its children to a list that may have been read already.
+        // Require a second walk to agree: the first can miss children that were reparented while it ran.
         (walk_descendants(root).ok()? == pids).then_some(found)
     };
     walk().map_or_else(|| Ok(descendants(&lineage()?, root)), Ok)
@@ -129,7 +129,7 @@ pub fn is_idle(pid: i32, recent: Duration) -> bool {
     };
     let since = u64::try_from(boot_ms()).unwrap_or(0).saturating_sub(recent.as_millis() as u64) / TICK_MS;
     let is_old = |child| matches!(one(child), Ok(Some(child)) if child.started < since);
-    // A child that exits meanwhile wakes its parent, so the threads are checked again.
+    // Check the threads again after the children, since a child that exits meanwhile wakes its parent.
     is_asleep() && children(pid).into_iter().all(is_old) && is_asleep()
 }
 

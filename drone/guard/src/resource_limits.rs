@@ -38,7 +38,7 @@ pub struct ResourceLimits {
     pub cpu_percent: Option<u64>,
     /// The limit on processes, in which each thread counts.
     pub processes: Option<u64>,
-    /// The process limit if `processes` is absent. Unlike that one, it is skipped if there are no cgroups.
+    /// The process limit if `processes` is unset. Best effort: without cgroups, the backend still starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processes_default: Option<u64>,
 }
@@ -94,9 +94,9 @@ impl ResourceLimits {
         }
     }
 
-    /// Returns true if the backend's cgroup belongs under the parent for backends with limits. If only
-    /// `processes_default` applies, a threaded cgroup is preferred where systemd has delegated the drone's:
-    /// it is faster to enter, and stays in the drone's unit.
+    /// Returns true if the backend's cgroup goes under the parent cgroup for backends with limits. A backend
+    /// with only `processes_default` gets a threaded cgroup instead if systemd has delegated the drone's
+    /// cgroup, since a threaded one is faster to enter and stays in the drone's unit.
     fn needs_limited_parent(&self, hierarchy: &Hierarchy) -> bool {
         self.has_limits()
             || (self.processes_default.is_some() && self.may_be_sibling && !hierarchy.is_delegated())
@@ -159,8 +159,8 @@ impl ResourceLimits {
         Ok(entrance)
     }
 
-    /// Returns a CPU cgroup for the command of `holdfast run` if the caller's v1 cgroup has no real-time
-    /// budget, which the guard needs to [get priority](precedence::outweigh_command) over the command.
+    /// Returns a CPU cgroup for the command of `holdfast run` if the caller's v1 cgroup forbids real-time
+    /// scheduling, since the guard then cannot [get priority](precedence::outweigh_command) over the command.
     pub(crate) fn for_command() -> Option<Self> {
         let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
         let budget = number(hierarchy.own_and_ancestors().next()?.join("cpu.rt_runtime_us"));

@@ -21,12 +21,12 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::time::Duration;
 
-/// Tracees are polled, since the guard's main thread consumes their wait statuses.
+/// The shortest pause in polling traced threads. They are polled as the main thread takes all wait statuses.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(10);
 const WRITES: [i64; 4] = [SYS_write, SYS_writev, SYS_sendto, SYS_sendmsg];
-/// `ERESTARTSYS`, which only a tracer sees. A send with a timeout gets `EINTR` instead, and is not repeated,
-/// since that would restart its timeout.
+/// `-ERESTARTSYS`, the result that a tracer sees for an interrupted call. A send with a timeout returns
+/// `EINTR` instead, and is not repeated, since that would restart its timeout.
 const INTERRUPTED: i64 = -512;
 /// The code segment of 64-bit programs. 32-bit programs have different system call numbers.
 const CODE_64: u64 = 0x33;
@@ -48,7 +48,7 @@ impl ShortWrites {
         let call = processes::read(thread, "syscall").ok().flatten().unwrap_or_default();
         let number = String::from_utf8_lossy(&call).split(' ').next().and_then(|it| it.parse().ok());
         let thread = Pid::from_raw(thread);
-        // A tracee must not outlive the guard with changed registers.
+        // Kill the traced thread if the guard dies, so that it never runs on with modified registers.
         let options = libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL;
         if number.is_some_and(|number| WRITES.contains(&number))
             && request(libc::PTRACE_SEIZE.into(), thread, options).is_ok()
@@ -100,7 +100,7 @@ fn step(thread: Pid, write: &mut Option<ShortWrite>) -> io::Result<bool> {
         write.is_in_call = !write.is_in_call;
         !write.is_in_call && write.take_result(registers.rax.cast_signed())
     } else {
-        // End the write on a signal with a handler, which would cut it short even without a save's pause.
+        // Give up if a signal with a handler arrives, since that cuts a write short even without a pause.
         signal != 0 && processes::has_handler(thread.as_raw(), signal).unwrap_or(true)
     };
     // Another thread may have closed the descriptor, and opened something else under its number.
@@ -141,12 +141,12 @@ impl ShortWrite {
     /// Decodes a partial write from the registers. The kernel itself restarts a call that wrote nothing.
     fn of(thread: Pid, returned: user_regs_struct) -> Option<Self> {
         let user_regs_struct { rax, rsi, rdx, r10, .. } = returned;
-        // Detect a call that the kernel is already about to restart. `rcx` has the return address.
+        // Detect a call that the kernel has rewound to restart it: `rip` is not the return address (`rcx`).
         let is_rewound = rax == returned.orig_rax && returned.rip != returned.rcx;
         if returned.cs != CODE_64 || rax.cast_signed() <= 0 || is_rewound {
             return None;
         }
-        // An `iovec` is two words, and so are `msg_iov` and `msg_iovlen`, which are the second pair of a `msghdr`.
+        // Read two words of the tracee's memory: an `iovec`, or at index 1 of a `msghdr`, its `iovec` array.
         let pair = |array: u64, index: u64| {
             let mut bytes = [0; 16];
             let memory = File::open(format!("/proc/{thread}/mem")).ok()?;

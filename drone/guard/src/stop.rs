@@ -150,8 +150,8 @@ impl Stopper {
         let dir = File::open(&self.dir)?;
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.set_write_timeout(Some(GUARD_TIMEOUT))?;
-        // Give the socket an address. A guard of release 0.7 takes a peer without one for an old drone, and
-        // lengthens the backend's pause to list its mapped files.
+        // Bind the socket to an automatic address. A guard of release 0.7 treats an unbound peer as an older
+        // drone, for which it lengthens the backend's pause to list the mapped files.
         let _ = socket.bind(&SockAddr::unix("")?);
         socket.connect(&SockAddr::unix(path_in(&dir, name))?)?;
         Ok(BufReader::new(UnixStream::from(OwnedFd::from(socket))))

@@ -19,7 +19,7 @@ enum Phase {
     Ending {
         sent: bool,
         kill_at: i64,
-        /// True if the soft deadline has passed. Otherwise the drone asked for the end, and renews the key.
+        /// True if the soft deadline has passed. False if the drone requested the end, and keeps the lease.
         by_deadline: bool,
     },
     Killing {

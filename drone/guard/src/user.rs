@@ -59,7 +59,6 @@ impl Credentials {
         self.gid.as_raw()
     }
 
-    /// Formats the ids as `UID:GID`.
     pub fn numbers(&self) -> String {
         format!("{}:{}", self.uid, self.gid)
     }

@@ -70,7 +70,7 @@ fn wait(guard: &OwnedFd, deadline: &SharedDeadline) -> io::Result<()> {
             return Ok(());
         }
         if lock_after_ms.take().is_some() && boot_ms() < deadline.get() {
-            // Lock the watchdog in memory: no kernel timer kills the backend if paging delays it.
+            // Lock the watchdog in memory, so that paging cannot delay its kill. No kernel timer backs it up.
             precedence::lock_memory();
         }
     }

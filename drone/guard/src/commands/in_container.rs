@@ -17,7 +17,8 @@ const ENGINE_MS_MAX: i64 = 10_000;
 const START_MAX: Duration = Duration::from_secs(600);
 const START_POLL_MIN: Duration = Duration::from_millis(20);
 const START_POLL_MAX: Duration = Duration::from_secs(1);
-/// Docker closes a command's pipes 4 s after its exit. Pipes open after this long belong to another process.
+/// How long to wait for the engine to close an exited command's pipes, which takes Docker 4 s. Pipes that
+/// stay open longer belong to another process.
 const RELEASE_MAX: Duration = Duration::from_secs(30);
 const RELEASE_POLL: Duration = Duration::from_millis(200);
 
@@ -59,8 +60,8 @@ impl EngineExec {
 
     /// Keeps the output of an exited command open, so that its background processes do not die of SIGPIPE.
     ///
-    /// The engine's shim, the parent of the container's init, reads the pipes. Nothing shows which pipes are
-    /// this command's, so all are opened, and each is drained only once the shim has closed it.
+    /// The engine's shim (the parent of the container's init) reads all commands' output pipes. This
+    /// command's pipes cannot be identified, so all are opened, and each is drained once the shim closes it.
     pub(super) fn take_over_output(&self, container: &str) -> io::Result<()> {
         let inspected: serde_json::Value = self.inspect(&format!("/containers/{container}/json"))?;
         let Some(init) = processes::one(i32::deserialize(&inspected["State"]["Pid"])?)? else {

@@ -18,7 +18,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 /// The limit on rescans for processes that were forked while their parents were being stopped.
 const SCANS_MAX: usize = 16;
-/// The positions of these two fields in `/proc/PID/stat`, numbered as in proc(5).
+/// Field numbers in `/proc/PID/stat`, as in proc(5).
 const FOREGROUND_GROUP: usize = 8;
 const IGNORED_SIGNALS: usize = 33;
 
@@ -100,7 +100,7 @@ impl Targets {
         let (mut found, _) =
             split_subtrees(all, |it| self.is_known(it) || (!is_id_reused && is_in_session(it.pid)));
         if let Interruption::HangUp { is_terminal, is_input_cut } = self.interruption {
-            // Kill even a `nohup` process if the caller's input to it was cut off: it would wait forever.
+            // Detect processes whose input was cut off: they would wait forever, so even `nohup` ones end.
             let lacks_input = |it: &Process| {
                 is_input_cut && fs::read_link(input_of(it)).is_ok_and(|file| file != Path::new("/dev/null"))
             };

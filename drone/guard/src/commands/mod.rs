@@ -78,7 +78,7 @@ impl Commands {
         self.epoll.0.as_raw_fd()
     }
 
-    /// Accepts connections and handles their requests. Without `surroundings`, starts no process.
+    /// Accepts connections and serves their requests. `surroundings` is `None` if no process may be started.
     pub fn serve(&mut self, surroundings: Option<&CommandContext<'_>>) {
         while let Ok((stream, _)) = self.listener.accept() {
             let admitted = check_peer(&stream)

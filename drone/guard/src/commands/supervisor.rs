@@ -17,8 +17,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const STACK_BYTES: usize = 256 * 1024;
-/// If a command's stream outlasts its exit by this long, other processes still have its output open. Docker
-/// ends the stream after 2 s in that case, and at once otherwise.
+/// If the engine's stream stays open this long after a command exits, background processes still hold the
+/// command's output. Docker ends the stream after 2 s in that case, and at once otherwise.
 const PROMPT_END: Duration = Duration::from_secs(1);
 
 /// A command's first process, which leads its session.
@@ -107,7 +107,8 @@ impl Supervisor {
         });
     }
 
-    /// Serves the drone's orders. `leader` is `None` if the command exited, `Err` if it can't be signalled.
+    /// Serves the drone's orders until it disconnects. `leader` is the command's first process: `None` if it
+    /// has exited, and `Err` if it cannot be signalled.
     fn run(mut self, leader: Result<Option<&Leader>, &str>) {
         let end = |interruption, pause: &mut dyn FnMut(Duration)| match leader {
             Ok(Some(leader)) if !processes::is_readable(leader.handle.as_raw_fd()) => {
@@ -134,7 +135,8 @@ impl Supervisor {
         if let Err(e) = end(hang_up, &mut |pause| discard(&mut outputs, Some(pause))) {
             log_line(&format!("cannot end a command whose caller is gone: {e}"));
         }
-        // Drain pipes, but close a terminal at once to end nested shells. Jobs under `nohup` survive that.
+        // Keep draining output pipes for background jobs. Close a terminal at once instead, which ends nested
+        // shells but not jobs under `nohup`.
         if !is_terminal {
             discard_to_end(outputs);
             if let Some(input) = input {

@@ -50,7 +50,7 @@ fn system_value(name: libc::c_int) -> u64 {
     u64::try_from(unsafe { libc::sysconf(name) }).unwrap_or(1)
 }
 
-/// Returns the size of a backend's tmpfs. It counts as memory, so filling it must not exceed `memory_limit`.
+/// Returns the size of a backend's tmpfs. Its files count as memory, so the size stays below `memory_limit`.
 pub fn scratch_bytes(memory_limit: Option<u64>) -> u64 {
     let of_machine = system_value(libc::_SC_PHYS_PAGES) * system_value(libc::_SC_PAGESIZE);
     memory_limit.map_or(of_machine / 10, |limit| limit / 2).max(SCRATCH_BYTES_MIN)
@@ -136,7 +136,7 @@ pub(crate) struct SandboxEntrance {
     /// The sandbox's root, which differs from the mount namespace's if the drone runs in a chroot.
     root: File,
     terminals: File,
-    /// The device number of the host's `/proc`. The first process in the sandbox mounts its own.
+    /// The device number of the host's `/proc`, to detect that the sandbox has no `/proc` of its own yet.
     machines_proc: libc::dev_t,
     filter: SyscallFilter,
     pub account: Account,

@@ -83,7 +83,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     for (tree, path) in own_dirs {
         tree.cover(path)?;
     }
-    // Do this last, so that the user owns no directory in a path that the guard enters as root.
+    // Fill `/run` last, so that the backend's user owns no directory in a path that the guard enters as root.
     run.create(account.uid, account.gid).context("/run")?;
 
     let maintenance = MountMaintenance { of_machine, own, inherited, etc };
@@ -91,7 +91,7 @@ pub(super) fn build(plan: &Plan) -> io::Result<MountMaintenance> {
     Ok(maintenance)
 }
 
-/// Limits this thread's IPC namespace. Mounts a new `/proc`, as a container's `/proc/sys` is read-only.
+/// Sets this thread's IPC limits, through a new `/proc`, since a container's `/proc/sys` is read-only.
 fn limit_ipc(shared_memory_bytes: u64) -> io::Result<()> {
     mount_new("proc", "/proc", MS_NODEV | MS_NOEXEC, "")?;
     for (name, value) in ipc_limits(shared_memory_bytes) {

@@ -31,7 +31,7 @@ pub(super) fn needed(arm: &Arm, uid: u32) -> BTreeSet<PathBuf> {
     let named: Vec<PathBuf> =
         files.chain(std::path::absolute(&arm.cwd)).filter(|it| !is_hidden(it)).collect();
     let resolved: Vec<PathBuf> = named.iter().flat_map(|path| path.canonicalize()).collect();
-    // Skip entries owned by the backends' user, since a backend without isolation must have left them.
+    // Skip entries in `/tmp` that the backends' user owns: they are leftovers of a backend without isolation.
     let is_operators = |entry: &PathBuf| {
         let is_leftover = |owner| uid != 0 && owner == uid && arm.is_user_forced;
         entry

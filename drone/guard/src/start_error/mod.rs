@@ -1,8 +1,8 @@
 //! Explains to users why a backend was not started, or is likely to fail.
 //!
-//! Only an error number gets from the child to the guard, so each step before the exec marks its errors; an
-//! unmarked error is the exec's. The guard can read files that must stay secret from a backend, so only a
-//! child that has joined the backend inspects the files that a command names.
+//! A forked child can pass only an error number to the guard, so each setup step encodes its stage in that
+//! number. An error without a stage comes from the exec. The guard can read files that must stay secret from
+//! a backend, so the files that a command names are inspected only by a child that has joined the backend.
 
 mod arguments;
 mod head;
