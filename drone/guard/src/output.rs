@@ -361,6 +361,22 @@ mod tests {
     }
 
     #[test]
+    fn the_note_about_lost_output_is_whole_across_a_rotation() {
+        for room in [0, 10] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("output.log");
+            File::create(&path).unwrap().set_len(FILE_BYTES_MAX - room).unwrap();
+            Log::new(path.clone()).append(b"kept\n", 5);
+            let text = fs::read_to_string(older(&path)).unwrap() + &fs::read_to_string(&path).unwrap();
+            assert_eq!(
+                text.trim_start_matches('\0'),
+                "[holdfast: 5 bytes of output were lost here: the disk was slow or full]\nkept\n",
+                "with room for {room} bytes"
+            );
+        }
+    }
+
+    #[test]
     fn of_output_that_is_shortened_the_last_lines_are_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("output.log");
