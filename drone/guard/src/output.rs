@@ -216,9 +216,13 @@ impl Log {
                 "[holdfast: {} bytes of output were lost here: the disk was slow or full]\n",
                 self.lost
             );
-            self.write(note.as_bytes())?;
+            self.write_across_rotations(note.as_bytes(), &mut 0)?;
             self.lost = 0;
         }
+        self.write_across_rotations(bytes, written)
+    }
+
+    fn write_across_rotations(&mut self, bytes: &[u8], written: &mut usize) -> io::Result<()> {
         while let Some(rest) = bytes.get(*written..).filter(|rest| !rest.is_empty()) {
             *written += self.write(rest)?;
         }
