@@ -216,9 +216,13 @@ impl Log {
                 "[holdfast: {} bytes of output were lost here: the disk was slow or full]\n",
                 self.lost
             );
-            self.write(note.as_bytes())?;
+            self.write_across_rotations(note.as_bytes(), &mut 0)?;
             self.lost = 0;
         }
+        self.write_across_rotations(bytes, written)
+    }
+
+    fn write_across_rotations(&mut self, bytes: &[u8], written: &mut usize) -> io::Result<()> {
         while let Some(rest) = bytes.get(*written..).filter(|rest| !rest.is_empty()) {
             *written += self.write(rest)?;
         }
@@ -358,6 +362,22 @@ mod tests {
         let text = fs::read_to_string(path).unwrap();
         assert!(text.starts_with("[holdfast: 262151 bytes of output were lost here"), "{text}");
         assert!(text.ends_with("]\nlast words\n"), "{text}");
+    }
+
+    #[test]
+    fn the_note_about_lost_output_is_whole_across_a_rotation() {
+        for room in [0, 10] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("output.log");
+            File::create(&path).unwrap().set_len(FILE_BYTES_MAX - room).unwrap();
+            Log::new(path.clone()).append(b"kept\n", 5);
+            let text = fs::read_to_string(older(&path)).unwrap() + &fs::read_to_string(&path).unwrap();
+            assert_eq!(
+                text.trim_start_matches('\0'),
+                "[holdfast: 5 bytes of output were lost here: the disk was slow or full]\nkept\n",
+                "with room for {room} bytes"
+            );
+        }
     }
 
     #[test]
