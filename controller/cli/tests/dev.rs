@@ -7,7 +7,9 @@ use holdfast_test_support::dev_base_port;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use std::ffi::OsStr;
 use std::net::TcpListener;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
@@ -327,6 +329,16 @@ async fn the_children_of_a_killed_dev_end() {
     // The drone got SIGTERM, so it could end its backends.
     let log = std::fs::read_to_string(data.join("drone-1.log")).unwrap();
     assert!(log.contains("asked to end"), "{log}");
+}
+
+#[tokio::test]
+async fn dev_refuses_a_data_directory_whose_name_is_not_utf_8() {
+    let installation = Installation::new(None);
+    let data = installation.dir.path().join(OsStr::from_bytes(b"caf\xe9"));
+    let output = installation.command(&["--data-dir"]).arg(&data).output();
+    let output = timeout(STEP_MAX, output).await.expect("it runs").unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("data-dir must be UTF-8"), "{output:?}");
+    assert!(!data.exists());
 }
 
 #[tokio::test]

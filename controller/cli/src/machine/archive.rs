@@ -35,7 +35,8 @@ fn paths(layout: &Layout) -> (String, String) {
 
 async fn tar(root: &str, archive: &Path, arguments: &[&str]) -> Result<String, String> {
     let archive = std::path::absolute(archive).map_err(|error| error.to_string())?;
-    output("tar", &[&["-C", root, "-f", &archive.to_string_lossy()], arguments].concat()).await
+    let archive = archive.to_str().ok_or("the archive's path is not UTF-8")?;
+    output("tar", &[&["-C", root, "-f", archive], arguments].concat()).await
 }
 
 pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {

@@ -122,6 +122,9 @@ struct DataDir {
 impl DataDir {
     fn new(given: Option<&Path>) -> Result<Self, CliError> {
         if let Some(path) = given {
+            if path.to_str().is_none() {
+                return Err(CliError::Usage("data-dir must be UTF-8".to_owned()));
+            }
             let failed = |error| CliError::io(format!("making {}", path.display()), error);
             std::fs::create_dir_all(path).map_err(failed)?;
             // Canonicalize, because keys record their store's URL, which must be the same on every run.
