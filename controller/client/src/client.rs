@@ -24,8 +24,7 @@ use holdfast_api::lock::{
 };
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
-use holdfast_resolver::http::root_cause;
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, failure_reason};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -605,7 +604,7 @@ impl SnapshotStream {
         let broken = |detail| ClientError::BadResponse { url: self.url.clone(), detail };
         match tokio::time::timeout(SNAPSHOT_SILENCE, self.response.chunk()).await {
             Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", root_cause(&error)))),
+            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", failure_reason(&error)))),
             Err(_) => {
                 Err(broken(format!("the backup has stopped: no data for {} s", SNAPSHOT_SILENCE.as_secs())))
             }
@@ -625,7 +624,7 @@ impl OutputStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let broken = |error| ClientError::BadResponse {
             url: self.url.clone(),
-            detail: format!("the output broke off: {}", root_cause(&error)),
+            detail: format!("the output broke off: {}", failure_reason(&error)),
         };
         while let Some(chunk) = self.response.chunk().await.map_err(broken)? {
             let output: Bytes = chunk.into_iter().filter(|byte| *byte != OUTPUT_KEEP_ALIVE).collect();

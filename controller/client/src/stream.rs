@@ -13,7 +13,7 @@ use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
 use holdfast_api::{ApiError, ApiErrorKind, BackendStatus};
 use holdfast_members::ClusterRef;
-use holdfast_resolver::http::root_cause;
+use holdfast_tls::failure_reason;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl Events {
                 self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error))
             }
             Ok(Err(error)) => {
-                tracing::debug!(url = %self.url, error = %root_cause(&error), "a stream broke");
+                tracing::debug!(url = %self.url, error = %failure_reason(&error), "a stream broke");
                 Ok(false)
             }
             Ok(Ok(None)) | Err(_) => Ok(false),

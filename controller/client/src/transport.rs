@@ -16,8 +16,8 @@ use holdfast_api::http::{
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
 use holdfast_members::{ClusterRef, HEALTHY_MS, Members, URLS_MAX};
-use holdfast_resolver::http::{awaits_first_lookup, root_cause};
-use holdfast_tls::ClientTls;
+use holdfast_resolver::http::awaits_first_lookup;
+use holdfast_tls::{ClientTls, failure_reason};
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, Response, Url};
@@ -262,7 +262,7 @@ impl Transport {
         }
         Ok(Self {
             connections: Connections::new(tls)
-                .map_err(|error| ClientError::Unreachable { detail: root_cause(&error) })?,
+                .map_err(|error| ClientError::Unreachable { detail: failure_reason(&error) })?,
             members,
             token_file,
             probing: Mutex::default(),
@@ -627,9 +627,9 @@ impl Transport {
                     if error.is_timeout() {
                         self.connections.record_connect_timeout(patience);
                     }
-                    return Attempt::NotConnected(root_cause(&error));
+                    return Attempt::NotConnected(failure_reason(&error));
                 }
-                Err(error) => return Attempt::Lost(root_cause(&error)),
+                Err(error) => return Attempt::Lost(failure_reason(&error)),
             };
             self.connections.record_response(sent_at.elapsed());
             if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
@@ -691,7 +691,7 @@ impl Transport {
                 request = request.header(name, value.as_bytes());
             }
         }
-        request.build().map_err(|error| root_cause(&error))
+        request.build().map_err(|error| failure_reason(&error))
     }
 }
 
@@ -733,7 +733,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
     let mut body = BytesMut::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(root_cause(&error)))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(failure_reason(&error)))? {
         if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
             return Err(Attempt::Garbled(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }

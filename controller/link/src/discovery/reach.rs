@@ -5,7 +5,7 @@ use futures::future::join_all;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::reach::UrlProbe;
 use holdfast_members::{LISTING_PATH, MemberListing};
-use holdfast_resolver::http::root_cause;
+use holdfast_tls::failure_reason;
 use reqwest::{Client, StatusCode};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,7 +60,7 @@ impl Discovery {
     /// Returns the id of the member that responds at `url`, if it identifies itself.
     async fn responder(&self, http: &Client, url: &str, may_list: bool) -> Result<Option<u64>, String> {
         let request = self.members.prepare(http.get(format!("{url}{LISTING_PATH}")), url);
-        let response = request.send().await.map_err(|error| root_cause(&error))?;
+        let response = request.send().await.map_err(|error| failure_reason(&error))?;
         match response.status() {
             StatusCode::OK => {
                 Ok(MemberListing::read(response).await.ok_or("it is no controller")?.answered_by)

@@ -4,8 +4,7 @@
 use super::http_client;
 use super::socket::{percent_encoded, refusal_text};
 use holdfast_api::ControllerUrl;
-use holdfast_resolver::http::root_cause;
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, failure_reason};
 use reqwest::{RequestBuilder, Response, StatusCode};
 use serde_json::Value;
 use std::time::Duration;
@@ -23,7 +22,7 @@ pub struct Acceptance {
 
 /// Tries the controller at `url` as a drone of `cluster`. The error says why a session would be refused.
 pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
-    let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).build().map_err(|error| root_cause(&error))?;
+    let http = http_client(tls, REQUEST_MAX, REQUEST_MAX).build().map_err(|error| failure_reason(&error))?;
     let get = |path: &str| {
         let request = http.get(format!("{}{path}", url.as_str()));
         match url.token() {
@@ -36,7 +35,7 @@ pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -
         .header("upgrade", "websocket")
         .header("sec-websocket-version", "13")
         .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
-    let response = upgrade.send().await.map_err(|error| root_cause(&error))?;
+    let response = upgrade.send().await.map_err(|error| failure_reason(&error))?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(refusal(response).await);
     }
@@ -49,14 +48,14 @@ pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -
 
 /// Sends `request` and returns the string field `name` of its JSON response, or `None` if it is refused.
 async fn field(request: RequestBuilder, name: &str) -> Result<Option<String>, String> {
-    let response = request.send().await.map_err(|error| root_cause(&error))?;
+    let response = request.send().await.map_err(|error| failure_reason(&error))?;
     if response.status().is_server_error() {
         return Err(refusal(response).await);
     }
     if !response.status().is_success() {
         return Ok(None);
     }
-    let body: Value = response.json().await.map_err(|error| root_cause(&error))?;
+    let body: Value = response.json().await.map_err(|error| failure_reason(&error))?;
     Ok(body.get(name).and_then(Value::as_str).map(str::to_owned))
 }
 

@@ -4,7 +4,6 @@ use crate::cache::{Entry, SYSTEM};
 use holdfast_tls::ClientTls;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{ClientBuilder, Url};
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,16 +26,6 @@ pub fn client(tls: &ClientTls, connect_timeout: Duration) -> ClientBuilder {
         .tls_backend_preconfigured(tls.config())
         .dns_resolver(Arc::new(Cached))
         .connect_timeout(connect_timeout)
-}
-
-/// Describes a failed request by its TLS problem or its innermost cause, such as "connection refused". The
-/// outer errors only repeat the URL.
-pub fn root_cause(error: &reqwest::Error) -> String {
-    let mut innermost: &(dyn Error + 'static) = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    holdfast_tls::explain(error).unwrap_or_else(|| innermost.to_string())
 }
 
 fn name_in(url: &str) -> Option<String> {
