@@ -43,6 +43,7 @@
 //!    only for an earlier backend of its own key.
 
 mod backend_socket;
+mod blocking;
 mod channels;
 mod config;
 mod disk;
@@ -75,8 +76,8 @@ pub use disk::data_dir::DataDir;
 pub use holdfast_link::discovery::{Discovery, Members};
 pub use inherited::adopt::Link;
 pub use random_id::random_id;
-pub use runtime::command::{CommandStreams, OutputPiece, RunningCommand};
+pub use runtime::agent_link::AgentLink;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
-pub use runtime::{BackendSpec, FilesDir, Runtime};
+pub use runtime::{BackendSpec, FilesDir, Runner};
 pub use session::{Holdings, Identity, Session};

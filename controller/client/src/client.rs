@@ -4,20 +4,18 @@ use crate::background::BackgroundWork;
 use crate::error::ClientError;
 use crate::listing::{BackendQuery, DroneFilter, KeyFilter, page, query, rows};
 use crate::policy::RequestOptions;
-use crate::targets::normal_url;
 use crate::token_file::TokenFile;
-use crate::transport::{
-    Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key, with_causes,
-};
+use crate::transport::{Attempts, Body, Call, Destination, Reply, Transport, Wait, random_idempotency_key};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
+use holdfast_api::health::Health;
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClockOffsets, ClusterInfo, ClusterState,
     ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
-    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, KeyStatus, LostRequest, MemberChangeResult,
+    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, KeyStatus, LostRequest, MaxTtl, MemberChangeResult,
     RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::{LIST_LIMIT_MAX, WAIT_SLICE_MS};
@@ -26,7 +24,7 @@ use holdfast_api::lock::{
 };
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, TerminationKind};
 use holdfast_members::ClusterRef;
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, failure_reason};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -92,7 +90,6 @@ impl Client {
         Self { destination: Destination::Pinned(cluster), ..self.clone() }
     }
 
-    /// Returns the cluster that a request would go to now.
     pub(crate) fn cluster(&self) -> ClusterRef {
         self.transport.cluster_of(&self.destination)
     }
@@ -102,8 +99,8 @@ impl Client {
         Self { options: Arc::new(options), ..self.clone() }
     }
 
-    /// Returns a clone that sets whether [`Self::hold`] ends the process at the hard deadline. Turn that off
-    /// only for work whose storage checks fencing tokens.
+    /// Returns a clone in which `end_process` decides whether [`Self::hold`] exits the process if work
+    /// outlasts the lock's hard deadline. Pass false only if the work's storage checks fencing tokens.
     pub fn with_end_process(&self, end_process: bool) -> Self {
         Self { ends_process: end_process, ..self.clone() }
     }
@@ -123,7 +120,8 @@ impl Client {
     /// own. A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_key(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         let mut call = match self.options.idempotency_key {
-            // Sort the fields via `Value`: an `Idempotency-Key` needs the same body, even after upgrades.
+            // Sort the fields via `Value`: a retry with an `Idempotency-Key` must send identical bytes, even
+            // from a newer version of this client.
             Some(_) => self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?,
             None => self.post(["ctrl", "connect"], request)?,
         };
@@ -136,8 +134,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // A long wait is split over several requests. A late refusal only means that this request's
-                // part of the wait ran out, so ask again. A final refusal would have come at once.
+                // Ask again if the refusal came late: a long wait is split over several requests, and only
+                // this request's share of it has run out. A final refusal would have come at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -210,8 +208,7 @@ impl Client {
         filter: &KeyFilter,
         cursor: Option<String>,
     ) -> Result<KeyPage, ClientError> {
-        let fields = [("namespace", filter.namespace.clone()), ("prefix", filter.prefix.clone())];
-        self.fetch(["ctrl", "keys"], query(fields, filter.page_rows, cursor)).await
+        self.fetch(["ctrl", "keys"], query(filter.fields(), filter.page_rows, cursor)).await
     }
 
     /// Streams all held keys, page by page.
@@ -219,8 +216,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<KeyInfo, ClientError>> + Send + use<> {
-        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
-        self.listing(&["ctrl", "keys"], "keys", fields, filter.page_rows)
+        self.listing(&["ctrl", "keys"], "keys", filter.fields(), filter.page_rows)
     }
 
     /// Gets one held key. If it is free, the request is refused as `NotFound`.
@@ -331,7 +327,7 @@ impl Client {
     pub async fn get_cluster_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
-        self.members_of(&self.transport.once(&call, &normal_url(url)?).await?)
+        self.members_of(&self.transport.once(&call, url).await?)
     }
 
     /// Gets the offsets that convert the cluster times in responses to wall-clock times.
@@ -385,7 +381,7 @@ impl Client {
     /// Asks the waiting controller at `url` to form a cluster. Makes one attempt; it is safe to repeat at the same controller.
     pub async fn init_cluster_at(&self, url: &str, init: &InitCluster) -> Result<InitResult, ClientError> {
         let call = self.post(["ctrl", "cluster", "init"], init)?;
-        self.transport.once(&call, &normal_url(url)?).await?.json()
+        self.transport.once(&call, url).await?.json()
     }
 
     /// Removes a member forever. A repeated request changes nothing.
@@ -406,15 +402,12 @@ impl Client {
 
     /// Chooses the correct state checksum when the replicas disagree. Returns whether anything changed.
     pub async fn accept_checksum(&self, checksum: &Checksum) -> Result<bool, ClientError> {
-        let done: DrainResult =
-            self.run(&self.post(["ctrl", "cluster", "checksum"], checksum)?).await?.json()?;
-        Ok(done.updated)
+        self.update(self.post(["ctrl", "cluster", "checksum"], checksum)?).await
     }
 
     /// Resumes a cluster that stopped because a restore superseded it. Returns whether it was stopped.
     pub async fn resume_cluster(&self) -> Result<bool, ClientError> {
-        let call = self.post_without_body(["ctrl", "cluster", "resume"]);
-        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+        self.update(self.post_without_body(["ctrl", "cluster", "resume"])).await
     }
 
     /// Raises the cluster's data format level, after an upgrade. Returns whether it was lower before.
@@ -427,21 +420,19 @@ impl Client {
     pub async fn raise_format_level_with(&self, level: u32, force: bool) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "format-level"], &FormatLevel { level })?;
         let query = Vec::from_iter(force.then(|| ("force", "true".to_owned())));
-        let done: DrainResult = self.run(&Call { query, ..call }).await?.json()?;
-        Ok(done.updated)
+        self.update(Call { query, ..call }).await
     }
 
     /// Raises the longest ttl of a key. Returns whether it was lower before.
     pub async fn raise_max_ttl(&self, max_ttl_ms: u64) -> Result<bool, ClientError> {
-        let call = self.post(["ctrl", "cluster", "max-ttl"], &holdfast_api::http::MaxTtl { max_ttl_ms })?;
-        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
+        self.update(self.post(["ctrl", "cluster", "max-ttl"], &MaxTtl { max_ttl_ms })?).await
     }
 
     /// Asks the leader at `url` to transfer leadership to `to`, or else to a member of its choice. Returns
     /// whether it did. Makes one attempt.
     pub async fn transfer_leader_at(&self, url: &str, to: Option<u64>) -> Result<bool, ClientError> {
         let call = self.post(["ctrl", "cluster", "transfer-leader"], &TransferLeader { to })?;
-        let done: DrainResult = self.transport.once(&call, &normal_url(url)?).await?.json()?;
+        let done: DrainResult = self.transport.once(&call, url).await?.json()?;
         Ok(done.updated)
     }
 
@@ -481,11 +472,16 @@ impl Client {
 
     /// Returns whether the controller at `url` can serve linearizable reads. Makes one attempt.
     pub async fn ready_at(&self, url: &str) -> Result<bool, ClientError> {
-        match self.transport.once(&self.get(["ctrl", "ready"]), &normal_url(url)?).await {
+        match self.transport.once(&self.get(["ctrl", "ready"]), url).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(..) | ClientError::BadResponse { .. }) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Asks the controller at `url` whether the cluster is healthy, which needs no leader. Makes one attempt.
+    pub async fn verdict_at(&self, url: &str) -> Result<Health, ClientError> {
+        self.transport.once(&self.get(["ctrl", "health"]), url).await?.json()
     }
 
     async fn set_renewal(&self, verb: &str, name: &str, namespace: &str) -> Result<(), ClientError> {
@@ -500,6 +496,11 @@ impl Client {
     ) -> Result<T, ClientError> {
         let call = Call { query, ..self.get(path) };
         self.run(&call).await?.json()
+    }
+
+    /// Sends a change, and returns whether it has changed anything.
+    pub(crate) async fn update(&self, call: Call) -> Result<bool, ClientError> {
+        Ok(self.run(&call).await?.json::<DrainResult>()?.updated)
     }
 
     /// Opens a stream. Returns the responding controller's URL, its unread response, and its cluster.
@@ -603,7 +604,7 @@ impl SnapshotStream {
         let broken = |detail| ClientError::BadResponse { url: self.url.clone(), detail };
         match tokio::time::timeout(SNAPSHOT_SILENCE, self.response.chunk()).await {
             Ok(Ok(chunk)) => Ok(chunk),
-            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", with_causes(&error)))),
+            Ok(Err(error)) => Err(broken(format!("the backup broke off: {}", failure_reason(&error)))),
             Err(_) => {
                 Err(broken(format!("the backup has stopped: no data for {} s", SNAPSHOT_SILENCE.as_secs())))
             }
@@ -623,7 +624,7 @@ impl OutputStream {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let broken = |error| ClientError::BadResponse {
             url: self.url.clone(),
-            detail: format!("the output broke off: {}", with_causes(&error)),
+            detail: format!("the output broke off: {}", failure_reason(&error)),
         };
         while let Some(chunk) = self.response.chunk().await.map_err(broken)? {
             let output: Bytes = chunk.into_iter().filter(|byte| *byte != OUTPUT_KEEP_ALIVE).collect();

@@ -1,6 +1,6 @@
 //! Follows the holder of one key, and reports when it has lost contact with the cluster.
 
-use crate::client::{Client, key_query};
+use crate::client::Client;
 use crate::error::ClientError;
 use crate::holder::Holder;
 use crate::lease::sleep_until;
@@ -11,7 +11,7 @@ use crate::transport::{Call, Wait};
 use crate::watch::KeyWatch;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
-use holdfast_api::http::{KeyInfo, KeyPage};
+use holdfast_api::http::KeyPage;
 use holdfast_api::watch::{KeyEvent, KeyPosition};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use std::fmt;
@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum silence that counts as lost contact. A healthy watch can be silent for 5 s.
 const SILENCE_MS_MIN: u64 = 7_000;
-/// Timeout for looking up a new holder's ttl, which watch events lack. The lookup delays yielding the holder.
+/// Timeout for fetching a new holder's ttl, which events lack. It is short, as the stream waits meanwhile.
 const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream of [`Client::watch_holder`].
@@ -138,7 +138,7 @@ impl HolderFollower {
                 return Ok(holder);
             }
         }
-        // List one row by prefix: the key itself sorts before all longer names.
+        // Fetch the key as the first row of a prefix listing, in which it sorts before all longer names.
         let namespace = Some(self.namespace.clone());
         let prefix = Some(self.name.clone());
         let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);
@@ -154,9 +154,8 @@ impl HolderFollower {
     }
 
     async fn look_up_ttl(&mut self, token: u64) {
-        let call = Call { query: key_query(&self.name, &self.namespace), ..self.client.get(["ctrl", "key"]) };
-        if let Ok(Ok(reply)) = timeout(TTL_LOOKUP_TIMEOUT, self.client.run(&call)).await
-            && let Ok(key) = reply.json::<KeyInfo>()
+        if let Ok(Ok(key)) =
+            timeout(TTL_LOOKUP_TIMEOUT, self.client.get_key(&self.name, &self.namespace)).await
             && key.token == token
         {
             self.ttl_ms = key.ttl_ms.unwrap_or(self.ttl_ms);

@@ -1,6 +1,6 @@
 //! A key's variables and host names, sleeping keys, and the deletion of a key.
 
-use crate::client::Client;
+use crate::client::{Client, key_query};
 use crate::error::ClientError;
 use crate::listing::KeyFilter;
 use crate::transport::Call;
@@ -11,7 +11,7 @@ use holdfast_api::{ApiErrorKind, FieldError};
 
 /// Timeout of one deletion. A controller waits 12 s for the backend, and 15 s each to save and delete.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
-/// Enough deletion attempts to outlast the lease of a dead drone's backend, at a ttl of ten minutes.
+/// Maximum attempts to delete a key. They outlast a ten-minute lease of a backend whose drone has died.
 const DELETE_ATTEMPTS_MAX: usize = 52;
 
 impl Client {
@@ -22,8 +22,7 @@ impl Client {
 
     /// Gets a key's variables. Only an administrator gets their values.
     pub async fn key_env(&self, name: &str, namespace: &str) -> Result<KeyEnv, ClientError> {
-        let query = vec![("name", name.to_owned()), ("namespace", namespace.to_owned())];
-        self.run(&Call { query, ..self.get(["ctrl", "key", "env"]) }).await?.json()
+        self.fetch(["ctrl", "key", "env"], key_query(name, namespace)).await
     }
 
     /// Gives a key a host name, or changes one that it has. Returns whether anything changed.
@@ -54,13 +53,7 @@ impl Client {
         &self,
         filter: KeyFilter,
     ) -> impl Stream<Item = Result<KnownKey, ClientError>> + Send + use<> {
-        let KeyFilter { namespace, prefix, page_rows } = filter;
-        self.listing(
-            &["ctrl", "keys", "all"],
-            "keys",
-            vec![("namespace", namespace), ("prefix", prefix)],
-            page_rows,
-        )
+        self.listing(&["ctrl", "keys", "all"], "keys", filter.fields(), filter.page_rows)
     }
 
     /// Kills the key's backend, revokes its URLs, and deletes its files, alarm, variables and host names.

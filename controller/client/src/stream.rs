@@ -3,8 +3,8 @@
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::policy::backoff_ms;
-use crate::sse::{Event, Parser};
-use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt, with_causes};
+use crate::sse::Parser;
+use crate::transport::{Call, MISDIRECTED_STATUS, Wait, error_excerpt};
 use crate::watch::KeyWatch;
 use futures::future::join_all;
 use futures::{Stream, stream};
@@ -13,6 +13,7 @@ use holdfast_api::http::BackendStatusMessage;
 use holdfast_api::watch::KeyEvent;
 use holdfast_api::{ApiError, ApiErrorKind, BackendStatus};
 use holdfast_members::ClusterRef;
+use holdfast_tls::failure_reason;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -39,7 +40,6 @@ impl LastContact {
     }
 }
 
-/// One connection to a server-sent event stream.
 struct Events {
     url: String,
     response: Response,
@@ -54,8 +54,8 @@ impl Events {
         Ok(Self { url, response, cluster, parser: Parser::default(), contact: LastContact::default() })
     }
 
-    /// Returns the next event, or `None` once the connection has ended or must be replaced.
-    async fn next(&mut self, client: &Client) -> Result<Option<Event>, ClientError> {
+    /// Returns the next event's data, or `None` once the connection has ended or must be replaced.
+    async fn next(&mut self, client: &Client) -> Result<Option<String>, ClientError> {
         loop {
             if let Some(event) = self.parser.next() {
                 return Ok(Some(event));
@@ -79,15 +79,15 @@ impl Events {
                 self.parser.push(&bytes).map(|()| true).map_err(|error| self.bad(&error))
             }
             Ok(Err(error)) => {
-                tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
+                tracing::debug!(url = %self.url, error = %failure_reason(&error), "a stream broke");
                 Ok(false)
             }
             Ok(Ok(None)) | Err(_) => Ok(false),
         }
     }
 
-    fn read<T: DeserializeOwned>(&self, event: &Event) -> Result<T, ClientError> {
-        serde_json::from_str(&event.data).map_err(|error| self.bad(&error))
+    fn read<T: DeserializeOwned>(&self, data: &str) -> Result<T, ClientError> {
+        serde_json::from_str(data).map_err(|error| self.bad(&error))
     }
 
     fn bad(&self, error: &dyn std::error::Error) -> ClientError {

@@ -4,10 +4,10 @@ use crate::batch_queue::BatchQueues;
 use crate::connections::{Connections, Patience};
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
-use crate::targets;
 use crate::token_file::TokenFile;
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
+use holdfast_api::address::advertised_url;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::{
     CLAIM_HEADER, CLUSTER_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MANAGED_HEADER,
@@ -15,9 +15,9 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl, FieldError};
-use holdfast_members::{ClusterRef, HEALTHY_MS, Members};
+use holdfast_members::{ClusterRef, HEALTHY_MS, Members, URLS_MAX};
 use holdfast_resolver::http::awaits_first_lookup;
-use holdfast_tls::ClientTls;
+use holdfast_tls::{ClientTls, failure_reason};
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, Response, Url};
@@ -37,11 +37,11 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
-/// How long an attempt may outlast its wait for a key. A controller may need 5 s to read and 5 s to commit.
+/// Time added to a request's timeout beyond its wait for a key, for a 5 s read and a 5 s commit.
 const AFTER_WAIT_MS: u64 = 12_000;
 /// Time for retries after the wait for a key ends, so that a lost last attempt can still be resolved.
 const LAST_RETRY_MS: u64 = 2_000;
-/// How long a request or stream may be silent before its controller is probed. Also the least probe timeout.
+/// Silence on a request or stream after which its controller is probed. Also the minimum probe timeout.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause between the requests of a health probe, while the controller names no leader.
@@ -112,7 +112,7 @@ pub(crate) struct Call {
     /// The call's field name in a batch, if its first attempt may be batched.
     pub(crate) batch_verb: Option<&'static str>,
     pub(crate) destination: Destination,
-    /// Whether a new connection may take as long as the attempt. A busy runtime needs seconds for a handshake.
+    /// Whether connecting may use the attempt's whole timeout. On a busy runtime, a handshake takes seconds.
     pub(crate) connects_patiently: bool,
     pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
@@ -179,7 +179,7 @@ impl Attempt {
     fn outcome(&self) -> AttemptOutcome {
         match self {
             Self::Answered(_) => AttemptOutcome::Answered,
-            // Leave the outcome open, since another cluster cannot know what an earlier attempt did.
+            // Do not treat another cluster's refusal as final: an earlier attempt may have taken effect.
             Self::Refused(_, MISDIRECTED_STATUS, _) => AttemptOutcome::Garbled,
             Self::Refused(error, _, retry_after_ms) => {
                 AttemptOutcome::Refused { kind: error.kind, retry_after_ms: *retry_after_ms }
@@ -198,7 +198,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Report `BadResponse`, so that lease renewal can detect a gateway that refuses its route.
+            // Report `BadResponse`, by which the lease renewer detects a gateway that rejects its requests.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -254,10 +254,15 @@ impl Transport {
         tls: &ClientTls,
         token_file: Option<TokenFile>,
     ) -> Result<Self, ClientError> {
-        let members = targets::given(urls)?;
+        let members = Members::new(urls);
+        let count = members.order().len();
+        if !(1..=URLS_MAX).contains(&count) {
+            let problem = format!("must be given 1 to {URLS_MAX} times, got {count}");
+            return Err(FieldError::new("controller URL", problem).into());
+        }
         Ok(Self {
             connections: Connections::new(tls)
-                .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?,
+                .map_err(|error| ClientError::Unreachable { detail: failure_reason(&error) })?,
             members,
             token_file,
             probing: Mutex::default(),
@@ -293,8 +298,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Sends a call that may wait for a key. Retries last for `options.deadline_ms` from the start of `wait`.
-    /// While `wait` has time left, they can instead last for up to that long from now.
+    /// Sends a call that may wait for a key. Retries end `options.deadline_ms` after `wait` began. A longer
+    /// `wait` extends them to just past its end, but by no more than `options.deadline_ms` from now.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -373,8 +378,8 @@ impl Transport {
             let decision =
                 plan.decide(&url, attempt.outcome(), &self.members.list(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
-            match (decision, attempt) {
-                (Decision::Retry { url: next, delay_ms }, attempt) => {
+            match decision {
+                Decision::Retry { url: next, delay_ms } => {
                     tracing::debug!(
                         at = %url, %next, delay_ms, path = %call.path.join("/"), why = %attempt.detail(),
                         "sending the request again"
@@ -385,23 +390,17 @@ impl Transport {
                     causes.insert(url, attempt.detail());
                     url = next;
                 }
-                (Decision::OutcomeUnknown, attempt) => {
+                Decision::OutcomeUnknown => {
                     return Err(ClientError::OutcomeUnknown {
                         detail: format!("{url}: {}", attempt.detail()),
                     });
                 }
-                (Decision::Unreachable, attempt) => {
+                Decision::Unreachable => {
                     causes.insert(url, attempt.detail());
                     let causes: Vec<_> = causes.iter().map(|(url, why)| format!("{url}: {why}")).collect();
                     return Err(ClientError::Unreachable { detail: causes.join("; ") });
                 }
-                (Decision::Done, Attempt::Answered(reply)) => return Ok(reply),
-                (Decision::Done, Attempt::Refused(error, status, _)) => {
-                    return Err(ClientError::Refused(error, status));
-                }
-                (Decision::Done, attempt) => {
-                    return Err(ClientError::BadResponse { url, detail: attempt.detail() });
-                }
+                Decision::Done => return attempt.into_result(call, &url),
             }
         }
     }
@@ -422,10 +421,11 @@ impl Transport {
         }
     }
 
-    /// Sends `call` once, to `url`, whichever cluster responds there.
+    /// Sends `call` once, to a `url` that the user has given, whichever cluster responds there.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
+        let url = advertised_url("controller URL", url)?;
         let call = Call { destination: Destination::Any, ..call.clone() };
-        self.attempt(&call, url, self.connections.patience()).await.0.into_result(&call, url)
+        self.attempt(&call, &url, self.connections.patience()).await.0.into_result(&call, &url)
     }
 
     /// Sends `call` once to `url`, and records the result for the choice of later controllers.
@@ -455,7 +455,7 @@ impl Transport {
     /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // If the client is unsure of its cluster's id, probe for it: a request that is waiting shows no id.
+        // Probe for the cluster's id if that is in doubt, since a pending request cannot reveal it yet.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {
@@ -482,7 +482,8 @@ impl Transport {
         }
     }
 
-    /// Returns `url` if that controller names a leader within `limit`. That needs no quorum, so slow clusters pass.
+    /// Returns `url` if that controller names a leader within `limit`. The request needs no quorum, so the
+    /// controllers of a slow cluster still pass.
     async fn probe<'a>(&self, url: &'a str, limit: Duration) -> Result<&'a str, Elapsed> {
         let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let http = self.connections.at(Patience::covering(limit));
@@ -626,9 +627,9 @@ impl Transport {
                     if error.is_timeout() {
                         self.connections.record_connect_timeout(patience);
                     }
-                    return Attempt::NotConnected(with_causes(&error));
+                    return Attempt::NotConnected(failure_reason(&error));
                 }
-                Err(error) => return Attempt::Lost(with_causes(&error)),
+                Err(error) => return Attempt::Lost(failure_reason(&error)),
             };
             self.connections.record_response(sent_at.elapsed());
             if let Some(misdirected) = self.check_cluster(call, &cluster, url, &response) {
@@ -655,7 +656,8 @@ impl Transport {
 
     /// Lets later calls send the access token of the controller at `from` to the members that it has listed.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
-        self.members.list().follow(from, &member_urls(info));
+        let urls: Vec<String> = info.members.iter().filter_map(|member| member.url.clone()).collect();
+        self.members.list().follow(from, &urls);
     }
 
     fn request(&self, call: &Call, cluster: &ClusterRef, url: &str) -> Result<reqwest::Request, String> {
@@ -689,7 +691,7 @@ impl Transport {
                 request = request.header(name, value.as_bytes());
             }
         }
-        request.build().map_err(|error| with_causes(&error))
+        request.build().map_err(|error| failure_reason(&error))
     }
 }
 
@@ -703,7 +705,7 @@ async fn read(response: Response, stream: bool, is_not_ours: bool) -> Result<Bod
     let retry_after_s = header(&response, RETRY_AFTER.as_str()).and_then(|text| text.trim().parse().ok());
     let has_length = response.content_length().is_some();
     let body = read_bounded(response).await?;
-    // Without a length, as from an HTTP/1.0 proxy, only the JSON shows that the body was cut short.
+    // Detect a truncated body by parsing it, if there is no `Content-Length`, as behind an HTTP/1.0 proxy.
     let is_cut =
         !has_length && serde_json::from_slice::<IgnoredAny>(&body).is_err_and(|error| error.is_eof());
     if is_success && !is_cut {
@@ -718,7 +720,7 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
     let lost = matches!(status, 429 | 502..=504);
     let detail = || format!("status {status}: {:?}", excerpt(body));
     match serde_json::from_slice::<ApiError>(body) {
-        // Accept a retryable refusal even without a cluster id, which a starting controller does not send.
+        // Accept a retryable error even without the cluster id header, which a starting controller omits.
         Ok(error) if !is_not_ours || lost => {
             Attempt::Refused(error, status, retry_after_s.map(|seconds| seconds.saturating_mul(1_000)))
         }
@@ -731,17 +733,13 @@ pub(crate) fn refusal(status: u16, body: &[u8], retry_after_s: Option<u64>, is_n
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {
     let mut body = BytesMut::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(with_causes(&error)))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| Attempt::Lost(failure_reason(&error)))? {
         if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
             return Err(Attempt::Garbled(format!("the answer is longer than {RESPONSE_BYTES_MAX} bytes")));
         }
         body.extend_from_slice(&chunk);
     }
     Ok(body.freeze())
-}
-
-fn member_urls(info: &ClusterInfo) -> Vec<String> {
-    info.members.iter().filter_map(|member| member.url.clone()).collect()
 }
 
 fn header(response: &Response, name: &str) -> Option<String> {
@@ -757,14 +755,15 @@ fn excerpt(body: &[u8]) -> String {
     String::from_utf8_lossy(body.get(..EXCERPT_BYTES_MAX).unwrap_or(body)).into_owned()
 }
 
-/// Returns the innermost cause, such as "connection refused". The outer errors only repeat the URL.
-pub(crate) fn with_causes(error: &reqwest::Error) -> String {
-    if let Some(problem) = holdfast_tls::explain(error) {
-        return problem;
+#[cfg(test)]
+mod tests {
+    use crate::{Client, ClientError, URLS_MAX};
+
+    #[test]
+    fn none_or_too_many_urls_are_refused() {
+        for count in [0, URLS_MAX + 1] {
+            let urls = (1..=count).map(|port| format!("h:{port}")).collect();
+            assert!(matches!(Client::new(urls), Err(ClientError::BadUrl(_))));
+        }
     }
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
 }

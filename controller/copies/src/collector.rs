@@ -7,7 +7,7 @@ use crate::completer::Completer;
 use crate::disk::{Disk, unless_missing};
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
-use crate::raft::{folder_of, key_of};
+use crate::raft::{SCAN_ROWS, folder_of, key_of};
 use crate::wire::SizeClass::Bulk;
 use holdfast_files::{Folder, ObjectName};
 use holdfast_keys::KeyReads;
@@ -31,14 +31,13 @@ const BARRIER_TIMEOUT: Duration = Duration::from_millis(100);
 const TICK: Duration = Duration::from_millis(500);
 /// The interval between collections of often-saved keys. Each attempt may briefly block the key's saves.
 const BUSY_TICK: Duration = Duration::from_secs(5);
-const SCAN_ROWS: usize = 256;
 /// The batch size for deletions, so that a large collection is not mistaken for a hung disk.
 const DELETIONS_AT_ONCE: usize = 32;
 
 #[derive(Default)]
 struct Queues {
-    /// Keys to collect, by log index. Each has its anchor, the save before which garbage is deleted, and the
-    /// time it was queued. A key that moved to another store has no anchor.
+    /// The keys queued for garbage collection, by log index. Each entry has the save before which garbage is
+    /// deleted (`None` if the key moved to another store), and the time at which it was queued.
     anchors: BTreeMap<u64, (KeyConfig, Option<Save>, Instant)>,
     /// The log index under which each key is queued in `anchors`.
     anchored: HashMap<KeyConfig, u64>,
@@ -161,9 +160,7 @@ impl Collector {
         let mut being_read = self.busy_keys.lock().opened(key);
         being_read.extend(&collecting.being_read);
         let collected = self.delete_garbage(key, anchor, &being_read, BUSY_DELAY).await;
-        if collecting.was_stopped() {
-            return Err(ReplicaError::Busy("one of its saves is being read".into()));
-        }
+        collecting.check_not_stopped()?;
         collected.map(drop)
     }
 
@@ -236,7 +233,8 @@ impl Collector {
         }
     }
 
-    /// Pops the next key due for collection. Skips deleted keys queued after `began`, so that retries wait.
+    /// Pops the next key that is due for garbage collection. Keys whose files were deleted come first, unless
+    /// they were queued after this pass `began`, so that a failed key is not retried in a tight loop.
     fn due_anchor(&self, began: Instant) -> Option<(KeyConfig, Option<Save>)> {
         let delay = self.delay();
         let queues = &mut *self.queues.lock();
@@ -278,7 +276,7 @@ impl Collector {
                 usage.new_saves = 0;
             }
         } else if self.required(key)?.has_moved {
-            // Wait after an upload: the key may be moving back to this store, and need the old objects.
+            // Delete nothing after a recent upload: the key may be moving back and need its old objects.
             if self.queues.lock().uploaded.contains(key) {
                 return Err(ReplicaError::Busy("it has had an upload".into()));
             }
@@ -315,7 +313,7 @@ impl Collector {
 
     /// Deletes a key's abandoned uploads. Returns true if no uncommitted object of `epoch` is left.
     async fn drop_uploads(&self, key: &KeyConfig, epoch: u64) -> Result<bool> {
-        // Catch uploads to a deleted key here too, since a cancelled request does not report its write.
+        // Requeue the key if its files were deleted, since a cancelled upload does not do that itself.
         self.note_late_upload(key);
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;

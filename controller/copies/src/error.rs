@@ -2,7 +2,8 @@ use bincode::{Decode, Encode};
 use holdfast_files::FilesError;
 use holdfast_tables::StateError;
 
-pub(crate) type Result<T> = std::result::Result<T, ReplicaError>;
+pub(crate) type Result<T, E = ReplicaError> = std::result::Result<T, E>;
+pub(crate) type FilesResult<T> = Result<T, FilesError>;
 
 /// The prefix of every error message about a full replica.
 pub(crate) const FULL: &str = "the store is full";
@@ -25,6 +26,12 @@ pub enum ReplicaError {
     Full(String),
     #[error("{0}")]
     Failed(String),
+}
+
+impl ReplicaError {
+    pub(crate) fn silent() -> Self {
+        Self::Unreachable("it does not respond".into())
+    }
 }
 
 impl From<StateError> for ReplicaError {

@@ -23,7 +23,6 @@ use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The built-in store, as one controller serves it.
 #[derive(Clone)]
 pub struct BuiltInStore {
     quorum: Arc<Quorum>,
@@ -76,7 +75,6 @@ impl BuiltInStore {
         Self { survey: Arc::new(Survey::new(quorum.clone())), quorum, thread }
     }
 
-    /// Runs the store's background tasks until the future is dropped.
     pub async fn run_tasks(&self) {
         let local = self.quorum.local.as_deref();
         let registration = keep_registered(&*self.quorum.peers.raft, local.map(|local| &*local.own));
@@ -84,11 +82,11 @@ impl BuiltInStore {
     }
 
     /// Spawns `work` on the store's thread. Dropping the returned future cancels it.
-    fn run<T, E, F>(&self, work: F) -> impl Future<Output = std::result::Result<T, E>> + Send + use<T, E, F>
+    fn run<T, E, F>(&self, work: F) -> impl Future<Output = Result<T, E>> + Send + use<T, E, F>
     where
         T: Send + 'static,
         E: From<ReplicaError> + Send + 'static,
-        F: Future<Output = std::result::Result<T, E>> + Send + 'static,
+        F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let task = AbortOnDropHandle::new(self.thread.spawn(work));
         async {
@@ -210,26 +208,15 @@ impl BuiltInStore {
         &self,
         accepts_loss: bool,
         progress: Arc<Mutex<String>>,
-    ) -> std::result::Result<u64, TakeOverError> {
-        let quorum = self.quorum.clone();
-        let survey = self.survey.clone();
-        self.run(async move {
-            TakeOver { quorum, survey: &survey, accepts_loss, progress: &progress }.run().await
-        })
-        .await
+    ) -> Result<u64, TakeOverError> {
+        let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
+        self.run(async move { take_over.run(accepts_loss).await }).await
     }
 
     /// Returns the findings of a dry run of [`Self::take_over`].
-    pub async fn plan_take_over(
-        &self,
-        progress: Arc<Mutex<String>>,
-    ) -> std::result::Result<TakeOverPlan, TakeOverError> {
-        let quorum = self.quorum.clone();
-        let survey = self.survey.clone();
-        self.run(async move {
-            TakeOver { quorum, survey: &survey, accepts_loss: false, progress: &progress }.plan().await
-        })
-        .await
+    pub async fn plan_take_over(&self, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, TakeOverError> {
+        let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
+        self.run(async move { take_over.plan().await }).await
     }
 
     /// Returns this replica's metrics, or `None` if the controller has no directory.

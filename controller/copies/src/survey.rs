@@ -29,7 +29,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A change of the voters that is not requested again within this time starts its wait over.
 const WAIT_FORGOTTEN_AFTER: Duration = Duration::from_secs(15);
 
-pub(crate) type Reports = BTreeMap<u64, std::result::Result<Report, String>>;
+pub(crate) type Reports = BTreeMap<u64, Result<Report, String>>;
 
 /// A requested change of the voters that is waiting for the replicas.
 struct Wait {
@@ -92,8 +92,7 @@ impl Survey {
     async fn broadcast(&self, request: Request, limit: Duration) -> Result<BTreeMap<u64, Result<Reply>>> {
         let send = async |member| {
             let reply = timeout(limit, self.quorum.request(member, request.clone(), Bytes::new())).await;
-            let reply =
-                reply.unwrap_or_else(|_| Err(ReplicaError::Unreachable("it does not respond".into())));
+            let reply = reply.unwrap_or_else(|_| Err(ReplicaError::silent()));
             (member, reply.map(|(reply, _)| reply))
         };
         Ok(join_all(self.quorum.peers.raft.members()?.into_iter().map(send)).await.into_iter().collect())
@@ -131,7 +130,7 @@ impl Survey {
 
     /// Like [`Self::settled_status`], but adds each replica's progress in verifying its objects.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
-        // Ask about verification first, so that the reports have all findings of one that has finished.
+        // Poll the scrubs first, so that the status has all findings of any scrub that is shown as finished.
         let scrubs = match self.can_verify()? {
             true => self.broadcast(Request::ScrubReport, REPORT_TIMEOUT).await?,
             false => BTreeMap::new(),
@@ -143,7 +142,7 @@ impl Survey {
                     copy.verifying = *is_verifying;
                     copy.repaired_objects = *repaired_objects;
                 }
-                // A working replica that missed this request may still be verifying, so show it as such.
+                // The replica gave no scrub report. Show it as still verifying, unless it has a problem.
                 Some(_) => copy.verifying = copy.problem.is_none(),
                 None => {}
             }
@@ -212,7 +211,7 @@ impl Survey {
         let none = Reports::new();
         let reports =
             reports.as_ref().filter(|(at, _)| at.elapsed() < REPORT_AGE_MAX).map_or(&none, |it| &it.1);
-        let complete = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+        let complete = |(&member, report): (&u64, &Result<Report, String>)| {
             let report = report.as_ref().ok()?;
             Some((ReplicaId { member, directory: report.directory? }, report.progress.complete))
         };
@@ -248,7 +247,7 @@ pub fn shortfall(copy: &CopyStatus) -> String {
 }
 
 fn status(voters: &Voters, wanted: u64, reports: &Reports) -> FilesStatus {
-    let copy = |(&member, report): (&u64, &std::result::Result<Report, String>)| {
+    let copy = |(&member, report): (&u64, &Result<Report, String>)| {
         let voter = voters.contains(member);
         let report = match report {
             Ok(report) => report,

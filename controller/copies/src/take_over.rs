@@ -3,7 +3,7 @@
 use crate::error::ReplicaError;
 use crate::own::OPENING;
 use crate::quorum::Quorum;
-use crate::raft::{folder_of, key_of, key_text};
+use crate::raft::{SCAN_ROWS, folder_of, key_of, key_text};
 use crate::survey::Survey;
 use crate::wire::{Reply, Report, Request};
 use bytes::Bytes;
@@ -29,7 +29,6 @@ const MEASURING_POLLS_MAX: usize = 3_600;
 const KEYS_AT_ONCE: usize = 16;
 /// Maximum number of rolled back keys, and of checkpoint problems, that a take-over plan lists.
 const ROLLBACKS_MAX: usize = 10_000;
-const SCAN_ROWS: usize = 256;
 /// Maximum attempts to record a key's adopted save. An attempt is refused if the voters changed meanwhile.
 const ATTEMPTS_MAX: usize = 3;
 
@@ -47,11 +46,10 @@ fn failed(error: impl Into<ReplicaError>) -> TakeOverError {
     error.into().into()
 }
 
-pub(crate) struct TakeOver<'a> {
+pub(crate) struct TakeOver {
     pub quorum: Arc<Quorum>,
-    pub survey: &'a Survey,
-    pub accepts_loss: bool,
-    pub progress: &'a Mutex<String>,
+    pub survey: Arc<Survey>,
+    pub progress: Arc<Mutex<String>>,
 }
 
 struct Directories {
@@ -74,7 +72,7 @@ struct KeyChoice {
     problems: Vec<String>,
 }
 
-impl TakeOver<'_> {
+impl TakeOver {
     /// Returns the saves that [`Self::run`] would lose. Replicates saves, but changes nothing else.
     pub async fn plan(&self) -> Result<TakeOverPlan> {
         let directories = self.directories().await?;
@@ -94,9 +92,9 @@ impl TakeOver<'_> {
     }
 
     /// Takes the store over, and returns the claimed epoch. The caller must record the epoch in the log.
-    pub async fn run(&self) -> Result<u64> {
+    pub async fn run(&self, accepts_loss: bool) -> Result<u64> {
         let directories = self.directories().await?;
-        if directories.are_too_few && !self.accepts_loss {
+        if directories.are_too_few && !accepts_loss {
             let absent: String = directories.problems.iter().flat_map(|why| ["; ", why]).collect();
             return Err(TakeOverError::WouldLose(format!(
                 "the controllers do not have a majority of the directories that the earlier cluster had, so the latest saves \
@@ -105,8 +103,13 @@ impl TakeOver<'_> {
             )));
         }
         let choices = self.choose_all(&directories).await?;
-        choices.iter().try_for_each(|choice| self.check_consent(choice))?;
-        // Consider the saves' epochs too: an epoch's ownership claim may have been lost with its directories.
+        if !accepts_loss && let Some((key, lost)) = choices.iter().find_map(|it| Some((&it.key, it.lost?))) {
+            return Err(TakeOverError::WouldLose(format!(
+                "no directory has all of save {lost} of {}; with --accept-loss such keys go back to an earlier save",
+                key_text(key)
+            )));
+        }
+        // Claim an epoch above those of all saves too, since ownership claims may have been lost with a disk.
         let saved_epoch = choices.iter().filter_map(|it| Some(it.save?.id.generation.epoch)).max();
         let adoptions = choices.into_iter().map(|it| self.adopt(it, directories.are_too_few).boxed());
         self.each_key("recorded", adoptions.collect()).await?;
@@ -144,7 +147,8 @@ impl TakeOver<'_> {
             reports.values().filter_map(|it| Some((it.directory?, it.voters.clone()))).collect();
         let noted_epoch =
             reports.values().filter_map(|it| Some(it.voters.as_ref()?.epoch)).max().unwrap_or(0);
-        // If a cluster has claimed a later epoch than any with recorded voters, its saves may be elsewhere.
+        // Assume that saves are missing if another cluster has claimed a later epoch than any for which these
+        // directories have a voter list. That cluster's saves may be in other directories.
         let is_outdated = reports.values().any(|it| it.foreign_epoch > noted_epoch);
         Ok(Directories { reports, problems, are_too_few: is_outdated || !have_all_saves(&found) })
     }
@@ -167,8 +171,8 @@ impl TakeOver<'_> {
         let cluster_id = raft.view().cluster().map_err(failed)?.map(|it| it.cluster_id).unwrap_or_default();
         let known = claims.iter().map(|(_, epoch)| *epoch).fold(recorded.max(saved_epoch), u64::max);
         let epoch = known.saturating_add(1);
-        // Write all ownership claims to every directory that was used. The new claim keeps the earlier
-        // cluster from counting that directory again, and the earlier claims identify this store's backups.
+        // Write the new ownership claim and all earlier ones to every adopted directory. The new claim stops
+        // the previous cluster from using the directory, and the earlier ones identify this store's backups.
         claims.insert((cluster_id.clone(), epoch));
         for (id, epoch) in &claims {
             let (name, text) = claim_object(id, *epoch);
@@ -313,16 +317,6 @@ impl TakeOver<'_> {
                 Err(ReplicaError::Missing(_)) => return Ok(None),
                 Err(error) => return Err(error.into()),
             }
-        }
-    }
-
-    fn check_consent(&self, choice: &KeyChoice) -> Result<()> {
-        match choice.lost {
-            Some(lost) if !self.accepts_loss => Err(TakeOverError::WouldLose(format!(
-                "no directory has all of save {lost} of {}; with --accept-loss such keys go back to an earlier save",
-                key_text(&choice.key)
-            ))),
-            _ => Ok(()),
         }
     }
 

@@ -16,11 +16,10 @@ mod held;
 mod idle;
 mod leaving;
 mod placement;
-mod shared_read;
 mod template;
 mod visitor;
 
-pub use shared_read::SharedRead;
+pub use held::SharedRead;
 pub use template::issue_key_url;
 pub use visitor::check_user;
 
@@ -46,6 +45,7 @@ use holdfast_state::log::ReplayReads;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use leaving::LeavingBackend;
 use placement::Placement;
+use serde::Serialize;
 use serde_json::Value;
 use std::mem::take;
 use std::sync::OnceLock;
@@ -223,12 +223,14 @@ fn check_executable(executable: &Value) -> Result<(), Failure> {
     if is_deeper(executable, EXECUTABLE_DEPTH_MAX) {
         return Err(Failure::invalid(FIELD, format!("has more than {EXECUTABLE_DEPTH_MAX} levels")));
     }
-    let bytes = serde_json::to_vec(executable).map_or(usize::MAX, |json| json.len());
-    if bytes > EXECUTABLE_BYTES_MAX {
-        return Err(Failure::invalid(
-            FIELD,
-            format!("is {bytes} bytes of JSON, at most {EXECUTABLE_BYTES_MAX} are allowed"),
-        ));
+    check_json_bytes(FIELD, executable, EXECUTABLE_BYTES_MAX)
+}
+
+fn check_json_bytes(field: &'static str, value: &impl Serialize, bytes_max: usize) -> Result<(), Failure> {
+    let bytes = serde_json::to_vec(value).map_or(usize::MAX, |json| json.len());
+    if bytes > bytes_max {
+        let problem = format!("is {bytes} bytes of JSON, at most {bytes_max} are allowed");
+        return Err(Failure::invalid(field, problem));
     }
     Ok(())
 }
@@ -355,7 +357,7 @@ impl Connect<'_> {
         let app = self.app;
         let shared = self.batch.take();
         let point = match self.template_name.clone() {
-            Some(name) => Some(self.plan.read_template(app, shared_read::read(app, shared).await?, name)?),
+            Some(name) => Some(self.plan.read_template(app, held::read(app, shared).await?, name)?),
             None if self.idempotency.is_none() => held::read_unless_free(app, &self.plan, shared).await?,
             None => None,
         };

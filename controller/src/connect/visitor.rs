@@ -1,9 +1,8 @@
 //! A connect's end user and token. The connect fails if the user's data cannot reach the backend unchanged.
 
-use super::{AsOf, is_deeper};
+use super::{AsOf, check_json_bytes, is_deeper};
 use crate::error::Failure;
 use crate::secrets::{connection_token, ids};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::limits::USER_BYTES_MAX;
 use holdfast_api::names::check_text;
 use holdfast_state::access::issuer_id;
@@ -45,18 +44,7 @@ impl Visitor {
         if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
             return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
         }
-        self.check_auth_bytes(connection_token::AUTH_BYTES_MAX)
-    }
-
-    pub(super) fn check_auth_bytes(&self, bytes_max: usize) -> Result<(), Failure> {
-        let auth_bytes = serde_json::to_string(&self.auth).map_or(usize::MAX, |text| text.len());
-        if auth_bytes > bytes_max {
-            return Err(Failure::invalid(
-                "auth",
-                format!("is {auth_bytes} bytes of JSON, at most {bytes_max} are allowed"),
-            ));
-        }
-        Ok(())
+        check_json_bytes("auth", &self.auth, connection_token::AUTH_BYTES_MAX)
     }
 
     /// Rejects `user`, `auth` and `token_ttl_ms`, which a static token cannot carry.
@@ -97,8 +85,7 @@ impl Visitor {
             // The backend may be newer than `index`, and a token older than its backend is not routed.
             issued_index: index.max(holder.token),
         };
-        let token = connection_token::issue(key, &payload)
-            .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        let token = connection_token::issue(key, &payload).map_err(Failure::internal)?;
         Ok(Issued { token, secret: Some(payload.secret), expires_at_ms: Some(payload.expires_at_ms) })
     }
 }

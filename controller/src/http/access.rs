@@ -8,7 +8,7 @@ use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::cluster_name::ClusterName;
 use super::endpoints::{self, Endpoint, Users};
-use super::request_log::NamedRequest;
+use super::request_log::{NamedRequest, with_id};
 use crate::app::{App, http_client};
 use crate::error::Failure;
 use crate::limits::large_requests::{may_be_large, serve_throttled};
@@ -51,7 +51,6 @@ const REPORT_PATH: &str = "/machine/report";
 const TARGET_BYTES_MAX: usize = 8 * 1024;
 /// The audited outcome of a request that got no response.
 const UNKNOWN_OUTCOME: &str = "unknown: the connection ended before the response";
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 struct Guard {
     paces: Paces,
@@ -160,7 +159,7 @@ async fn authorised(guard: &Guard, request: Request, next: Next) -> Response {
         next.run(request).await
     };
     if let Some(named) = named {
-        named.log(&mut response);
+        response = named.log(response);
     }
     if let Some(app) = &guard.app {
         super::add_leader_headers(app, &mut response);
@@ -239,13 +238,6 @@ async fn audited(audit: AuditLog, caller: Caller, request: Request, next: Next) 
     with_id(response, &act.request_id)
 }
 
-fn with_id(mut response: Response, request_id: &str) -> Response {
-    if let Ok(id) = HeaderValue::from_str(request_id) {
-        response.headers_mut().insert(REQUEST_ID, id);
-    }
-    response
-}
-
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         match self {
@@ -303,7 +295,7 @@ async fn authorise<'a>(
         Rule::Owner if request.extensions.get::<FromOwner>().is_none() => {
             let message = "this controller serves only the user who runs it: connect as that user, or run a controller \
                            with --auth tokens";
-            return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+            return Err(Failure::forbidden(message).into());
         }
         Rule::Open | Rule::Owner => {
             guard.own.check_host(request)?;
@@ -311,7 +303,7 @@ async fn authorise<'a>(
         }
         Rule::Forward { .. } if path == batch::PATH => {
             let message = "the --forward-auth service decides by path, so each call must use its plain route";
-            return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
+            return Err(Failure::forbidden(message).into());
         }
         Rule::Forward { service, url } => {
             Box::pin(ask(service, url, &request.method, forwarded(&request.headers, below))).await?;
@@ -384,7 +376,7 @@ async fn ask(
             let error = error.without_url();
             tracing::warn!(%error, "the service of --forward-auth did not answer");
             let message = "the --forward-auth service is unavailable; nothing was done";
-            let failure = Failure::new(ApiErrorKind::Other, message);
+            let failure = Failure::internal(message);
             Err(Failure { status: Some(StatusCode::BAD_GATEWAY), ..failure }.into())
         }
     }

@@ -5,9 +5,8 @@ use crate::error::{Failure, shortened};
 use crate::wakeups::Topic;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_state::access::AccessReads;
-use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::templates::{Template, TemplateReads};
 use std::sync::Arc;
@@ -65,7 +64,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let known = parts.extensions.get::<Self>().cloned();
-        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "no access rule is defined for this path"))
+        known.ok_or_else(|| Failure::internal("no access rule is defined for this path"))
     }
 }
 
@@ -89,13 +88,23 @@ impl Caller {
         self.token().map(|token| token.digest.as_str())
     }
 
+    /// Returns true for an administrator's token, and if this controller checks no access tokens.
+    pub fn is_admin(&self) -> bool {
+        self.token().is_none_or(|token| token.grant.role == AccessRole::Admin)
+    }
+
+    /// Returns true if the caller's token is restricted to a namespace or to templates.
+    pub fn is_restricted(&self) -> bool {
+        self.namespace().is_some() || self.templates().is_some()
+    }
+
     pub fn is_for_locks(&self) -> bool {
         self.token().is_some_and(|token| token.grant.role == AccessRole::Lock)
     }
 
     /// Returns the error for a `lock` token that accesses a backend's key.
     pub fn no_backends() -> Failure {
-        Failure::new(ApiErrorKind::Forbidden, "the key is for backends, and the role lock is only for locks")
+        Failure::forbidden("the key is for backends, and the role lock is only for locks")
     }
 
     pub fn needs_grants(&self) -> bool {
@@ -120,8 +129,7 @@ impl Caller {
             found = app.read(Consistency::Linearizable).await?.view.template(name)?;
         }
         match found.filter(|record| self.sees(&record.template)) {
-            Some(record) if record.template.has_secrets_and_mount() => Err(Failure::new(
-                ApiErrorKind::Forbidden,
+            Some(record) if record.template.has_secrets_and_mount() => Err(Failure::forbidden(
                 "the template has `env`, `key_env` or code, and a `mount` to which a tenant's own programs can write; \
                  use a token with --templates, or `files` in place of the mount",
             )),
@@ -154,7 +162,7 @@ impl Caller {
         let message = format!(
             "this access token can only connect by these templates, and end and read their backends: {own}"
         );
-        Err(Failure::new(ApiErrorKind::Forbidden, message))
+        Err(Failure::forbidden(message))
     }
 
     pub fn drone(&self) -> Option<&str> {
@@ -168,7 +176,7 @@ impl Caller {
                 let message = format!(
                     "this access token is restricted to the namespace {own:?}, and cannot use another; a request that names none is for the default namespace"
                 );
-                Err(Failure::new(ApiErrorKind::Forbidden, message))
+                Err(Failure::forbidden(message))
             }
             _ => Ok(()),
         }
@@ -177,14 +185,10 @@ impl Caller {
     /// Checks that a restricted caller may access backend `id`. An unknown id is refused too, since it could
     /// be created in any namespace before the request takes effect.
     pub async fn check_backend(&self, app: &App, id: &str) -> Result<(), Failure> {
-        if self.namespace().is_none() && self.templates().is_none() {
+        if !self.is_restricted() {
             return Ok(());
         }
-        let mut backend = app.store.local().view.backend(id)?;
-        if backend.is_none() {
-            backend = app.read(Consistency::Linearizable).await?.view.backend(id)?;
-        }
-        let backend = backend.ok_or_else(|| Failure::unknown_backend(id))?;
+        let backend = app.backend(id).await?;
         self.check_namespace(&backend.key.namespace)?;
         self.check_template(backend.template_name())
     }

@@ -18,7 +18,6 @@ use axum::Router;
 use axum::extract::State;
 use holdfast_api::http::{InitCluster, InitResult, NewMember};
 use holdfast_raft_store::{InitError, InitRequest, Waiting, WeakWaiting};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -82,9 +81,7 @@ async fn init(
     let waiting = waiting.upgrade().ok_or(InitError::Busy)?;
     // Spawn a task, so that the init continues if the caller disconnects.
     let forming = tokio::spawn(async move { waiting.init(&request).await });
-    let formed = forming.await.map_err(|error| {
-        Failure::new(holdfast_api::ApiErrorKind::Other, format!("the init failed: {error}"))
-    })??;
+    let formed = forming.await.map_err(|error| Failure::internal(format!("the init failed: {error}")))??;
     let members = formed.members.into_iter().map(|(id, peer_addr)| NewMember { id, peer_addr }).collect();
     Ok(Json(InitResult { cluster_id: formed.cluster_id, members }))
 }

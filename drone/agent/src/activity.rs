@@ -147,7 +147,8 @@ impl Tracker {
                 // Count the backend as active until now: a connection may have closed at any time since the
                 // previous poll, or been missed by a failed poll.
                 _ if seen.open > 0 || was_open || was_unseen => Some(now_ms),
-                // Ignore connections from before the first poll: readiness probes or the port's last user.
+                // Ignore connections closed before the first poll, which were readiness probes or belonged to
+                // the port's previous user.
                 Some(ago_ms) => {
                     let ago_ms = i64::try_from(ago_ms).unwrap_or(i64::MAX);
                     Some(now_ms.saturating_sub(ago_ms)).filter(|at_ms| *at_ms > watched.first_seen_ms)
@@ -183,7 +184,7 @@ impl Tracker {
     pub fn forget(&mut self, backend: &str) {
         self.awake_until.remove(backend);
         if let Some(Watched { sent: Some(sent), .. }) = self.backends.remove(backend) {
-            self.no_longer_in_flight(sent.activity_id, backend);
+            self.in_flight.remove_member(&sent.activity_id, backend);
         }
         self.due.set(&backend.to_owned(), None);
     }
@@ -243,7 +244,7 @@ impl Tracker {
                 let again_at_ms = now_ms + backoff.next_pause().as_millis() as i64;
                 let sent = Sent { activity_id, notice, again_at_ms, backoff };
                 if let Some(before) = watched.sent.replace(sent) {
-                    self.no_longer_in_flight(before.activity_id, &id);
+                    self.in_flight.remove_member(&before.activity_id, &id);
                 }
                 self.in_flight.entry(activity_id).or_default().insert(id.clone());
             }
@@ -292,15 +293,6 @@ impl Tracker {
     fn plan(&mut self, backend: &str, now_ms: i64) {
         let at_ms = self.backends.get(backend).and_then(|watched| watched.due_at(now_ms));
         self.due.set(&backend.to_owned(), at_ms);
-    }
-
-    fn no_longer_in_flight(&mut self, activity_id: i64, backend: &str) {
-        if let Some(backends) = self.in_flight.get_mut(&activity_id) {
-            backends.remove(backend);
-            if backends.is_empty() {
-                self.in_flight.remove(&activity_id);
-            }
-        }
     }
 }
 

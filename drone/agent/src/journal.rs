@@ -201,6 +201,12 @@ pub enum Content {
     NoFile,
 }
 
+impl Content {
+    pub fn bytes(&self) -> Option<&[u8]> {
+        if let Self::Bytes(bytes) = self { Some(bytes) } else { None }
+    }
+}
+
 /// The contents of a backend's directory.
 #[derive(Debug, Clone, Default)]
 pub struct Found {
@@ -213,7 +219,7 @@ pub struct Found {
 }
 
 /// The ids of the current boot and data directory, which tell a reboot apart from another machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Boot {
     pub id: String,
     /// The data directory's random id, which is valid on this machine only: see the drone's module `data_id`.
@@ -258,11 +264,7 @@ fn verdict(backend: &str, found: &Found, boot: &Boot) -> DirVerdict {
     if found.guarded {
         return DirVerdict::Guarded(record);
     }
-    let reports = match &found.outcome {
-        Content::Bytes(bytes) => outcome(bytes),
-        Content::None | Content::NoFile => None,
-    };
-    match reports {
+    match found.outcome.bytes().and_then(outcome) {
         Some(reports) => DirVerdict::Ended(record, reports),
         None => DirVerdict::Unguarded(record),
     }

@@ -5,18 +5,18 @@ use crate::budget::progress::Progress;
 use crate::budget::{DOWNLOADS, FEW_FILES, SAVES, blocking, cancelled, release_free_memory, yielding};
 use crate::capture::exclude::Exclude;
 use crate::capture::live::{AssumedUnchanged, LiveFiles};
-use crate::capture::tracker::{Purpose, Tracker};
+use crate::capture::tracker::{Purpose, ROOT, Tracker};
 use crate::capture::update::{apply, attach_by_path};
 use crate::capture::{Capture, cost};
 use crate::format::catalog::{Catalog, Inventory};
-use crate::format::chunk::{BULK_BYTES, Object};
+use crate::format::chunk::{BULK_BYTES, Object, free_slot};
 use crate::format::format1;
 use crate::format::manifest::{FIRST_READ_BYTES, Listing, NewListing, NewSave};
 use crate::format::tree::Tree;
 use crate::store::KeyStore;
 use crate::store::error::{FilesError, Result};
 use crate::store::objects::ObjectName;
-use crate::transfer::fetch::Fetched;
+use crate::transfer::fetch::{Fetched, KnownPages};
 use crate::transfer::finish::{Content, finish, finish_tree};
 use crate::transfer::history::{DELETION_TEXT, deletion_marker};
 use crate::transfer::packer::Packer;
@@ -107,7 +107,7 @@ impl KeyStore {
         let Some(from) = from else { return self.write_empty(new).await };
         // Queue as a download: a backend's start may wait for this copy, so it must not wait behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let read = self.listing(from, FIRST_READ_BYTES, &transfer).await;
+        let read = self.listing(KnownPages::new(), from, FIRST_READ_BYTES, &transfer).await;
         if matches!(read, Err(FilesError::Damaged(_)))
             && self.size(ObjectName { save: from, part: 0 }).await?.is_none()
         {
@@ -122,14 +122,13 @@ impl KeyStore {
             return Err(self.damaged(*lost, "it is missing or has the wrong size"));
         }
         let earlier = self.earlier((new.parent == Some(from)).then_some(&source), &new).await?;
-        // A source manifest with chunks keeps its place among the objects, so the listing is unchanged.
+        // Reuse the source's object indexes, so that its listing stays valid. Drop objects without chunks.
         let mut slots: Vec<_> =
             source.slots.iter().map(|slot| slot.filter(|object| object.len > 0)).collect();
         let listing = match (source.listing, fetched) {
             (Listing::Paged(index), _) => {
-                let tail_slot = slots.iter().position(Option::is_none).unwrap_or(slots.len());
-                slots.resize(slots.len().max(tail_slot + 1), None);
-                NewListing::Paged { slots, tail_slot: tail_slot as u32, index }
+                let tail_slot = free_slot(&mut slots);
+                NewListing::Paged { slots, tail_slot, index }
             }
             (Listing::Whole { .. }, Fetched::Whole(tree)) => {
                 objects.pop_if(|manifest| manifest.len == 0);
@@ -173,9 +172,7 @@ fn read_all(
     let is_bulk = cost(&tracker, &tracker.changes.unread) > BULK_BYTES;
     let mut capture = Capture::new(&mut tracker, &mut catalog, None);
     if !is_listed || !yielding(is_bulk, || capture.read_all(packer))? {
-        return Err(
-            tracker.failed(crate::capture::tracker::ROOT, io::Error::other("it has changed meanwhile"))
-        );
+        return Err(tracker.failed(ROOT, io::Error::other("it has changed meanwhile")));
     }
     let Capture { contents, differing, .. } = capture;
     if let Some(AssumedUnchanged { inodes, pool, .. }) = believed {

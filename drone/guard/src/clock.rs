@@ -4,9 +4,9 @@ use nix::errno::Errno;
 use nix::sys::time::{TimeSpec, TimeValLike};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 
-/// A timer sleeps for the whole remaining time if it is below this, and otherwise for half of it.
+/// With less time than this left, a timer is armed for all of it. With more, it is armed for half.
 const FINE_MS: i64 = 100;
 /// If setting a timer takes longer than this, the machine was suspended in between.
 const SET_MS_MAX: i64 = 5;
@@ -90,11 +90,5 @@ impl BootTimer {
 impl AsRawFd for BootTimer {
     fn as_raw_fd(&self) -> RawFd {
         self.fd.as_fd().as_raw_fd()
-    }
-}
-
-impl AsFd for BootTimer {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.fd.as_fd()
     }
 }

@@ -43,22 +43,18 @@ impl ControlGroup {
         let group =
             Self { dir: parent.join(format!("holdfast-{}-{}", std::process::id(), crate::boot_ms())) };
         fs::create_dir(&group.dir)?;
-        // `cgroup.kill` needs Linux 5.14.
-        let killable = File::options().write(true).open(group.dir.join("cgroup.kill"));
-        let usable =
-            killable.and_then(|_| fs::read_to_string(group.dir.join("cgroup.type"))).and_then(|kind| {
-                // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
-                if kind.trim() == "domain" {
-                    Ok(())
-                } else {
-                    Err(io::Error::other("this process is in a threaded one"))
-                }
-            });
-        if let Err(e) = usable {
-            group.remove();
-            return Err(e);
-        }
+        group.check_usable().inspect_err(|_| remove_subtree(&group.dir))?;
         Ok(group)
+    }
+
+    fn check_usable(&self) -> io::Result<()> {
+        // `cgroup.kill` needs Linux 5.14.
+        File::options().write(true).open(self.dir.join("cgroup.kill"))?;
+        // No process can enter a cgroup whose parent is threaded, as a backend's cgroup is.
+        match fs::read_to_string(self.dir.join("cgroup.type"))?.trim() {
+            "domain" => Ok(()),
+            _ => Err(io::Error::other("this process is in a threaded one")),
+        }
     }
 
     pub fn reported(dir: PathBuf) -> Self {
@@ -69,7 +65,6 @@ impl ControlGroup {
         &self.dir
     }
 
-    /// Opens `cgroup.procs` for [`enter`].
     pub(crate) fn entrance(&self) -> io::Result<File> {
         File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
@@ -81,7 +76,7 @@ impl ControlGroup {
             .and_then(|()| {
                 watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
             })
-            .inspect_err(|_| self.remove())
+            .inspect_err(|_| remove_subtree(&self.dir))
     }
 
     /// Starts a shell that kills the group once this process and its forks have exited.
@@ -104,9 +99,9 @@ impl ControlGroup {
                 Ok(setsid().map(drop)?)
             });
         }
-        // The guard kills and reaps this shell like any other child, once the cgroup is empty.
+        // Drop the shell's handle: the guard kills and reaps it like any child once the cgroup is empty.
         shell.spawn()?;
-        // The shell acts when this pipe closes, so leak it. The command's copy is closed by its exec.
+        // Leak the pipe, since the shell kills the cgroup when it closes. The command's exec closes its copy.
         std::mem::forget(kept_open);
         Ok(())
     }
@@ -115,7 +110,7 @@ impl ControlGroup {
     pub fn kill(&self) -> io::Result<bool> {
         let killed = fs::write(self.dir.join("cgroup.kill"), "1");
         if self.is_empty()? {
-            self.remove();
+            remove_subtree(&self.dir);
             return Ok(true);
         }
         killed.map(|()| false)
@@ -126,7 +121,6 @@ impl ControlGroup {
         Ok(events.is_none_or(|events| events.lines().any(|line| line == "populated 0")))
     }
 
-    /// Sends SIGTERM to every process in the cgroup.
     pub(crate) fn term(&self) -> io::Result<()> {
         let look = || {
             let mut members = Vec::new();
@@ -147,11 +141,6 @@ impl ControlGroup {
             Ok(())
         })
     }
-
-    /// Removes the group, ignoring errors: a leftover empty group costs little.
-    fn remove(&self) {
-        remove_subtree(&self.dir);
-    }
 }
 
 /// Returns `top` and its descendant cgroups (as made by a nested `holdfast run`), parents first.
@@ -165,7 +154,8 @@ pub(crate) fn subtree(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Removes a cgroup and its descendants, except those that still have processes.
+/// Removes a cgroup and its descendants, except those that still have processes. Ignores errors, since a
+/// leftover empty cgroup costs little.
 pub(crate) fn remove_subtree(top: &Path) {
     for dir in subtree(top).into_iter().rev() {
         let _ = fs::remove_dir(dir);

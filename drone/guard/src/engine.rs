@@ -28,7 +28,6 @@ impl Answer {
         (200..300).contains(&self.status)
     }
 
-    /// Returns the engine's error message, with the status code.
     pub fn message(&self) -> String {
         #[derive(Deserialize)]
         struct Message {
@@ -38,10 +37,24 @@ impl Answer {
             Ok(message) => message.message,
             Err(_) => String::from_utf8_lossy(&self.body).into_owned(),
         };
-        let end = (0..=MESSAGE_BYTES_MAX.min(text.len())).rev().find(|at| text.is_char_boundary(*at));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(MESSAGE_BYTES_MAX));
         format!("{} ({})", text.trim(), self.status)
     }
+}
+
+/// The body of the response to an inspect request for a container.
+#[derive(Deserialize)]
+pub struct Inspected {
+    #[serde(rename = "State")]
+    pub state: ContainerState,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ContainerState {
+    pub running: bool,
+    pub pid: i32,
+    pub exit_code: i32,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -129,21 +142,6 @@ pub fn ask(engine: &Path, method: &str, path: &str, wait_ms_max: i64) -> Result<
         // SAFETY: `poll` is one valid `pollfd`.
         unsafe { libc::poll(&raw mut poll, 1, i32::try_from(left_ms).unwrap_or(i32::MAX)) };
     }
-}
-
-/// Returns true if the response to an inspect request says that the container runs.
-pub fn is_running(inspected: &Answer) -> bool {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct State {
-        running: bool,
-    }
-    #[derive(Deserialize)]
-    struct Inspected {
-        #[serde(rename = "State")]
-        state: State,
-    }
-    serde_json::from_slice::<Inspected>(&inspected.body).is_ok_and(|inspected| inspected.state.running)
 }
 
 /// Parses a response, or returns `None` while it is incomplete. `ended` means that EOF was reached.

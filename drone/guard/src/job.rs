@@ -19,8 +19,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 /// The shell's exit codes for a command that cannot be executed, or was not found.
-pub(crate) const EXIT_NOT_EXECUTABLE: i32 = 126;
-pub(crate) const EXIT_NOT_FOUND: i32 = 127;
+const EXIT_NOT_EXECUTABLE: i32 = 126;
+const EXIT_NOT_FOUND: i32 = 127;
 /// How long children may outlive a main process that died of SIGTERM. It is systemd's default stop timeout.
 const CLEAN_UP_MS_MAX: i64 = 90_000;
 const CLEAN_UP_POLL_MS: i64 = 100;
@@ -60,7 +60,7 @@ pub struct Job {
 pub(crate) struct GracePeriod {
     pub(crate) next_check: i64,
     ends_at: i64,
-    /// Until this time, a live process in `worker_groups` postpones `ends_at`.
+    /// Until this time, the grace period is extended while any process in `worker_groups` is alive.
     clean_up_until: i64,
     /// The process groups that get time to clean up: that of `holdfast run`, and the main process's own.
     worker_groups: [Option<Pid>; 2],
@@ -89,8 +89,8 @@ impl GracePeriod {
 }
 
 impl Job {
-    /// Starts the grace period after the process `main` has ended with the shell's exit code `code`. A shell
-    /// dies of SIGTERM at once while its worker still cleans up, so that code allows a longer period.
+    /// Starts the grace period after the process `main` has exited with `code`. If SIGTERM killed it, the
+    /// period can be extended, since a wrapper shell dies at once while its child is still cleaning up.
     pub(crate) fn grace_period(&self, main: Pid, code: i32) -> GracePeriod {
         let now = boot_ms();
         GracePeriod {
@@ -107,8 +107,8 @@ impl Job {
         let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
-            // `unshare` cannot be undone, so a failure to start init is final. In the namespace, the command
-            // gets the guard's PID, so that `/tmp/file.$$` differs between concurrent commands.
+            // Start a PID namespace's init. A failure is final, since `unshare` cannot be undone. The command
+            // gets the guard's PID number there, so that `/tmp/file.$$` differs between concurrent commands.
             let namespace =
                 || start_init(deadline, InitFor::Job, Some(Pid::this().as_raw())).map(Container::Namespace);
             let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
@@ -209,8 +209,12 @@ fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_be
         return (1, "its deadline has passed".to_owned());
     }
     let error = Command::new(program).args(arguments).envs(&arm.env).exec();
-    let code = if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
-    (code, start_error::describe_own(arm, &error))
+    (exit_code_of(&error), start_error::describe_own(arm, &error))
+}
+
+/// Returns the exit code that a shell gives a command whose exec has failed with `error`.
+pub(crate) fn exit_code_of(error: &io::Error) -> i32 {
+    if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }
 }
 
 /// Starts a watchdog that empties the PID namespace if its first process, `holdfast run`, is stopped.

@@ -8,10 +8,11 @@
 //! so a burst is kept whole. After `STALL_TIMEOUT` the disk counts as stuck: the oldest output is dropped,
 //! and a line says how much. The files keep between one and two times [`FILE_BYTES_MAX`].
 
+use crate::processes::if_there;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -202,8 +203,7 @@ impl Log {
     fn append(&mut self, bytes: &[u8], dropped: u64) {
         self.lost += dropped;
         let mut written = 0;
-        let result = self.try_append(bytes, &mut written);
-        if result.is_err() {
+        if self.try_append(bytes, &mut written).is_err() {
             self.lost += (bytes.len() - written) as u64;
             // Reopen the file next time: it may have been removed, or its file system may recover.
             self.file = None;
@@ -216,9 +216,13 @@ impl Log {
                 "[holdfast: {} bytes of output were lost here: the disk was slow or full]\n",
                 self.lost
             );
-            self.write(note.as_bytes())?;
+            self.write_across_rotations(note.as_bytes(), &mut 0)?;
             self.lost = 0;
         }
+        self.write_across_rotations(bytes, written)
+    }
+
+    fn write_across_rotations(&mut self, bytes: &[u8], written: &mut usize) -> io::Result<()> {
         while let Some(rest) = bytes.get(*written..).filter(|rest| !rest.is_empty()) {
             *written += self.write(rest)?;
         }
@@ -253,10 +257,7 @@ impl Log {
         let older = older(&self.path);
         let new = self.path.with_extension("log.new");
         let rotated = || -> io::Result<File> {
-            match fs::remove_file(&older) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => {}
-            }
+            if_there(fs::remove_file(&older))?;
             let file = open(OpenOptions::new().create(true).append(true).truncate(false), &new)?;
             if fs::hard_link(&self.path, &older).is_err() {
                 // Without hard links, rename instead. The path is then missing for a moment.
@@ -293,11 +294,6 @@ pub fn shorten(file: &Path, older: &Path) -> io::Result<()> {
 
 fn open(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     options.mode(0o600).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
-}
-
-/// Duplicates `writer` for the backend's standard output and error.
-pub(super) fn both(writer: io::PipeWriter) -> io::Result<(OwnedFd, OwnedFd)> {
-    Ok((OwnedFd::from(writer.try_clone()?), OwnedFd::from(writer)))
 }
 
 #[cfg(test)]
@@ -366,6 +362,22 @@ mod tests {
         let text = fs::read_to_string(path).unwrap();
         assert!(text.starts_with("[holdfast: 262151 bytes of output were lost here"), "{text}");
         assert!(text.ends_with("]\nlast words\n"), "{text}");
+    }
+
+    #[test]
+    fn the_note_about_lost_output_is_whole_across_a_rotation() {
+        for room in [0, 10] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("output.log");
+            File::create(&path).unwrap().set_len(FILE_BYTES_MAX - room).unwrap();
+            Log::new(path.clone()).append(b"kept\n", 5);
+            let text = fs::read_to_string(older(&path)).unwrap() + &fs::read_to_string(&path).unwrap();
+            assert_eq!(
+                text.trim_start_matches('\0'),
+                "[holdfast: 5 bytes of output were lost here: the disk was slow or full]\nkept\n",
+                "with room for {room} bytes"
+            );
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::disk::data_dir::{
     BackendsDir, GUARD_LOG, STAGING_PREFIX, UNARCHIVED, file_id, has_guard, is_over,
 };
 use crate::disk::small_files::{read, replace, write_synced};
-use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_agent::{END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_files::remove_tree;
 use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
@@ -130,15 +130,13 @@ impl BackendsDir {
     /// Reads a backend's record, even after it has finished, since proxies may still route to its port.
     pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
-            match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
-                Ok(Content::Bytes(bytes)) => Record::decode(&bytes).ok(),
-                _ => None,
-            }
+            let journal = read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX).ok()?;
+            Record::decode(journal.bytes()?).ok()
         })
     }
 
-    /// Retires the journal of a backend whose end is acknowledged or irrelevant. Not synced: at worst the end
-    /// is reported twice. The end note is removed last, since it applies while the journal exists.
+    /// Renames the journal of a backend whose end needs no more reporting. Without fsync, at worst the end is
+    /// reported twice. Removes the termination request last, since it must outlast the journal.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));

@@ -21,7 +21,7 @@ impl EventLoop {
                 if let Some(files) = &self.files {
                     files.begin_session(&sender);
                 }
-                self.alarms.begin_session(&sender);
+                self.alarms.set_session(Some(&sender));
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -49,7 +49,7 @@ impl EventLoop {
                 self.session = None;
                 self.output = None;
                 self.log_readers.end_all();
-                self.alarms.end_session();
+                self.alarms.set_session(None);
                 if let Some(files) = &self.files {
                     files.end_session();
                 }
@@ -76,8 +76,8 @@ impl EventLoop {
             }
             Event::Looked { backend, judged, last, awake_boot_ms } => {
                 if let Some(record) = &last {
-                    // The backend's end time is unknown, so the delay before its port is reused starts now,
-                    // unless it still runs.
+                    // Start the delay before the backend's port is reused now, since its end time is unknown.
+                    // This has no effect on a port that a running backend has.
                     self.ports.start_cooldown(record.address, record.lease);
                 }
                 let is_read = judged.is_some();
@@ -150,11 +150,8 @@ impl EventLoop {
             Some(TextSource::LastProbe(backend)) => {
                 let prober = self.probers.get(&backend).cloned();
                 read_whole(move || {
-                    Ok(prober
-                        .as_deref()
-                        .and_then(readiness::describe_last_probe)
-                        .unwrap_or_default()
-                        .into_bytes())
+                    let line = prober.as_deref().and_then(readiness::describe_last_probe);
+                    Ok(line.unwrap_or_default().into_bytes())
                 })
             }
         };

@@ -16,6 +16,7 @@ pub use settings::{
     CannotIsolate, check_firewall, check_isolation, check_isolation_defaults, network_config,
 };
 
+use crate::blocking::run_blocking;
 use crate::config::Config;
 use crate::disk::data_dir::BackendsDir;
 use crate::resources::ports::own_ip;
@@ -121,7 +122,7 @@ impl Isolation {
         if !config.isolates_backends() {
             return Ok(Self::wind_down(settings, survivors, exiting));
         }
-        // Fail or wait for the network only if no backend may be running: delaying its renewal would kill it.
+        // Check and await the network only if no backend may be running: a late lease renewal kills it.
         let may_refuse = !dirs.has_unfinished().unwrap_or(true);
         if may_refuse {
             check_isolation(&settings)?;
@@ -171,7 +172,7 @@ impl Isolation {
             }
             sleep(OPEN_RETRY).await;
         };
-        // List the backends that are already linked to the network before any new start can add one.
+        // List the inherited backends' links before publishing the network, which lets starts add more.
         let found = network.attachments().into_iter().map(|it| self.hold(&network, it, None)).collect();
         self.state.send_replace(NetworkState::Open(network));
         survivors.keep_attached(found).await;
@@ -224,15 +225,13 @@ impl Isolation {
         let isolation = self.clone();
         let attached = async {
             let network = self.network().await?;
-            let permit = ATTACHING.acquire().await.map_err(io::Error::other)?;
-            let thread = spawn_blocking(move || -> io::Result<Attached> {
-                let _permit = permit;
+            let attach = move || -> io::Result<Attached> {
                 // Apply the latest address list first, so that it covers this backend from its first packet.
                 isolation.apply_addresses(&network)?;
                 let (attachment, namespace) = work(&network)?;
                 Ok(isolation.hold(&network, attachment, namespace))
-            });
-            thread.await?
+            };
+            run_blocking(&ATTACHING, attach).await
         };
         let too_late = |_| Err(io::Error::other(format!("no response within {ATTACH_MAX:?}")));
         let attached = timeout(ATTACH_MAX, attached).await.unwrap_or_else(too_late);

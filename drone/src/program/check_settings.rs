@@ -19,7 +19,7 @@ use crate::program::run::{
 use crate::runtime::docker::{check_engine, check_engine_isolates};
 use crate::runtime::mount_base;
 use futures::future::join_all;
-use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};
+use holdfast_agent::{JOURNAL, JOURNAL_BYTES_MAX, Record};
 use holdfast_api::offer::check_labels;
 use holdfast_files::Members;
 use holdfast_guard::probe;
@@ -80,7 +80,7 @@ async fn problems(mut config: Config, store_variables: StoreVariables, pid: Opti
         None
     });
     let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
-    // The cluster id matters only if backends run, since a drone kills them on reaching another cluster.
+    // Require the same cluster id only if backends run, since a drone kills them on joining another cluster.
     let cluster_id = if backends.is_empty() { None } else { read_cluster_id(&data_dir).ok().flatten() };
     let checks = [
         check_data_dir(&data_dir, last.as_ref()),
@@ -123,10 +123,8 @@ fn journals(data_dir: &Path) -> Vec<Option<Record>> {
     let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
     entries
         .filter(|entry| !entry.file_name().to_string_lossy().starts_with(STAGING_PREFIX))
-        .filter_map(|entry| match small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX) {
-            Ok(Content::Bytes(bytes)) => Some(Record::decode(&bytes).ok()),
-            _ => None,
-        })
+        .filter_map(|entry| small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX).ok())
+        .filter_map(|journal| journal.bytes().map(|bytes| Record::decode(bytes).ok()))
         .collect()
 }
 

@@ -18,7 +18,6 @@ use crate::resources::ports::own_ip;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::guard_program::GuardProgram;
 use crate::runtime::process::{ProcessRuntime, SameMachine, code_mount_point};
-use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base};
 use crate::session::test_port;
 use crate::session::{Identity, Session};
@@ -68,7 +67,7 @@ pub fn run(config: Config, store_variables: StoreVariables, clock: DroneClock) -
 }
 
 fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> Result<ExitCode, String> {
-    // Check only a new directory. Later the drone must adopt backends even on a full or read-only disk.
+    // Validate only a new data directory: a used one may be full or read-only, yet have backends to adopt.
     if !config.data_dir.join("backends").exists() {
         check_directory(&config.data_dir, &[DirectoryUse::Drone])
             .map_err(|error| format!("--data-dir is not usable: {error}"))?;
@@ -79,7 +78,6 @@ fn try_run(mut config: Config, variables: StoreVariables, clock: DroneClock) -> 
     for choice in &open_choices {
         warn!("{choice}");
     }
-    // Decide whether the data directory must be hidden from backends, and whether that is possible.
     let (hides_data_dir, can_hide) = match config.runtime {
         // A container cannot see the data directory anyway.
         RuntimeKind::Docker => (false, false),
@@ -320,8 +318,8 @@ async fn run_on(
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
     let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
-    // Scan for an earlier drone process's guards only if the data directory kept its id. Controllers never
-    // resend that process's spawns to a directory with a new id.
+    // Scan for the previous drone's guards, so that a resent spawn starts no backend twice. Skip this if the
+    // data directory has a new id, since controllers resend spawns only to the old id.
     if data_id != new_data_id {
         let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
         if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
@@ -358,7 +356,7 @@ async fn run_on(
     let (inputs, waiting) = mpsc::channel(EVENTS_MAX);
     let backends: Arc<dyn Runtime> = match docker {
         None => {
-            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
+            let mut backends = ProcessRuntime::new(data_dir.backends())?;
             backends.sibling_cgroups = config.sibling_cgroups || isolates_backends;
             backends.isolation = for_new_backends;
             backends.mount_base.clone_from(&config.mount_base);
@@ -380,7 +378,7 @@ async fn run_on(
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
             holdfast_logging::notify_started("waiting for the container engine");
             // The session starts only after the engine is ready, so no backend is accepted meanwhile.
-            Arc::new(DockerRuntime::start(clock, data_dir.backends(), owner, docker).await?)
+            Arc::new(DockerRuntime::start(data_dir.backends(), owner, docker).await?)
         }
     };
     let stay_in_cgroup = config.runtime == RuntimeKind::Process && !config.sibling_cgroups;
@@ -405,21 +403,19 @@ async fn run_on(
     );
     let discovery = Discovery::new(members, config.access.tls()?)?;
     let files = files.map(|settings| start_keeper(settings, &data_dir, boot.clone(), checks.publisher()));
-    let backends =
-        Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
+    let backends = WithFiles { inner: backends, keeper: files.clone() };
     let event_loop =
         EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?
-            .with_files(files.clone())
             .with_exec(!config.no_exec);
     if let Some(address) = config.metrics_listen {
         tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files.clone()));
     }
-    let session =
-        Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
-            .with_condition(checks.condition())
-            .with_test_port(test_port)
-            .with_files(files)
-            .with_addresses(isolation.as_ref().map(Isolation::addresses));
+    let mut session =
+        Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings());
+    session.condition = checks.condition();
+    session.test_port = Some(test_port);
+    session.files = files;
+    session.addresses = isolation.as_ref().map(Isolation::addresses);
     let stop = CancellationToken::new();
     let signals = tokio::spawn(forward_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));
@@ -434,7 +430,7 @@ async fn run_on(
     };
     signals.abort();
     stop.cancel();
-    // Close the socket so that the controllers notice at once. Be brief: a new drone process awaits our exit.
+    // Wait for the session to close, so the controllers notice, but only briefly: the next drone is waiting.
     if let Ok(ended) = tokio::time::timeout(CLOSE_MAX, session).await {
         ended?;
     }

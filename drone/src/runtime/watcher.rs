@@ -1,15 +1,14 @@
 //! Supervises one guard: forwards its reports and the desired state, and kills the guard if it is too slow to
 //! kill its backend. The runtime cleans up after a dead guard.
 
-use super::guard_process::{Guard, GuardProcess, send_part};
-use holdfast_agent::{Desired, DroneClock, Observation};
+use super::agent_link::AgentLink;
+use super::guard_process::{Guard, send_part};
+use crate::inherited::adopt::ProcessHandle;
+use holdfast_agent::{Desired, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
-use tokio::io::unix::AsyncFd;
-use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -27,10 +26,10 @@ fn kill_timeout(kill_ms: u64) -> Duration {
 /// The runtime's view of a guard's backend: processes or a container.
 pub(super) trait Held {
     /// Handles a guard's report. May return an extra observation, which is forwarded before the report.
-    fn reported(&mut self, report: &Report, guard: &GuardProcess) -> Option<Observation>;
+    fn reported(&mut self, report: &Report, guard: &ProcessHandle) -> Option<Observation>;
 
     /// Returns a pidfd of the main process, if its exit can be observed without the guard.
-    fn main_process(&self) -> Option<&AsyncFd<OwnedFd>> {
+    fn main_process(&self) -> Option<&ProcessHandle> {
         None
     }
 }
@@ -44,21 +43,15 @@ pub(super) struct Ended {
 }
 
 pub(super) struct Watcher<'a> {
-    pub(super) clock: DroneClock,
     pub(super) backend: &'a str,
-    pub(super) observations: &'a mpsc::Sender<Observation>,
+    pub(super) agent: &'a AgentLink,
 }
 
 impl Watcher<'_> {
     /// Supervises a guard until it exits. `told` is the desired state that the guard already has.
-    pub(super) async fn watch(
-        &self,
-        guard: Guard,
-        mut desired: watch::Receiver<Desired>,
-        mut told: Desired,
-        held: &mut impl Held,
-    ) -> Ended {
+    pub(super) async fn watch(&self, guard: Guard, mut told: Desired, held: &mut impl Held) -> Ended {
         let Guard { process, known, mut input, output, arm_line, .. } = guard;
+        let mut desired = self.agent.desired.clone();
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = arm_line;
@@ -74,7 +67,7 @@ impl Watcher<'_> {
         while !said.gone {
             if is_newer && unsent.is_empty() {
                 is_newer = false;
-                match line(&told.update(self.clock)) {
+                match line(&told.update(self.agent.clock)) {
                     Ok(bytes) => unsent = bytes,
                     Err(e) => warn!(backend = self.backend, "cannot serialize a guard update: {e}"),
                 }
@@ -119,35 +112,34 @@ impl Watcher<'_> {
                 }
             }
         }
-        if !said.gone {
-            warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
-            // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
-            self.kill(&process);
-        } else {
+        if said.gone {
             // The guard closes its output after writing its files. Do not delay the key's release for a hung
             // disk, or for the guard's exit, in which the kernel tears down the sandbox.
             tokio::select! {
-                _ = process.handle().ended() => {}
+                _ = process.ended() => {}
                 _ = lines.next_line() => {}
                 () = sleep(GUARD_TIMEOUT_MAX) => self.kill(&process),
             }
-            tokio::spawn(async move { drop((process.handle().ended().await, known)) });
+            tokio::spawn(async move { drop((process.ended().await, known)) });
             return said;
         }
-        if let Err(e) = process.handle().ended().await {
+        warn!(backend = self.backend, "the guard has died: killing the backend's leftovers");
+        // The guard may only be suspended or have closed its output. Kill it, so that it starts nothing.
+        self.kill(&process);
+        if let Err(e) = process.ended().await {
             warn!(backend = self.backend, "cannot wait for the guard: {e}");
         }
         drop(known);
         said
     }
 
-    fn kill(&self, guard: &GuardProcess) {
-        if let Err(e) = guard.handle().kill() {
+    fn kill(&self, guard: &ProcessHandle) {
+        if let Err(e) = guard.kill() {
             warn!(backend = self.backend, "cannot kill the guard: {e}");
         }
     }
 
-    async fn report(&self, line: &str, guard: &GuardProcess, held: &mut impl Held, said: &mut Ended) {
+    async fn report(&self, line: &str, guard: &ProcessHandle, held: &mut impl Held, said: &mut Ended) {
         let backend = self.backend;
         let report = match serde_json::from_str::<Report>(line) {
             Ok(report) => report,
@@ -176,47 +168,17 @@ impl Watcher<'_> {
         }
         let more = held.reported(&report, guard);
         for observation in more.into_iter().chain(Observation::of(&report)) {
-            tell(self.observations, observation).await;
+            self.agent.tell(observation).await;
         }
     }
 }
 
 /// Waits until `process` exits, or forever if it is `None`.
-async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
+async fn ended(process: Option<&ProcessHandle>) {
     match process {
-        Some(process) if process.readable().await.is_ok() => {}
+        Some(process) if process.ended().await.is_ok() => {}
         _ => std::future::pending().await,
     }
-}
-
-/// Builds the acknowledgement of `desired`'s deadlines for a backend that has no guard yet.
-pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
-    Observation::Holds(desired.update(clock).hard_boot_ms)
-}
-
-/// Confirms each renewal of a backend's key while it has no guard yet. Never returns, so use a timeout.
-pub(crate) async fn acknowledge_renewals(
-    mut desired: watch::Receiver<Desired>,
-    clock: DroneClock,
-    observations: &mpsc::Sender<Observation>,
-) -> ! {
-    while desired.changed().await.is_ok() {
-        let latest = *desired.borrow_and_update();
-        tell(observations, holds(latest, clock)).await;
-    }
-    std::future::pending().await
-}
-
-/// Waits until termination is requested, or forever if the sender is dropped.
-pub(crate) async fn end_requested(mut desired: watch::Receiver<Desired>) {
-    if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
-        std::future::pending::<()>().await;
-    }
-}
-
-pub(crate) async fn tell(observations: &mpsc::Sender<Observation>, observation: Observation) {
-    // The send fails only if the drone is exiting, and the guard then continues alone.
-    let _ = observations.send(observation).await;
 }
 
 #[cfg(test)]

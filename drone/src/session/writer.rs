@@ -69,7 +69,7 @@ impl Writer<'_> {
                 }
                 _ = pings.tick() => backlog.queue.ping(),
                 () = stop.cancelled() => {
-                    // Flush the agent's last messages, which include the states that it was holding back.
+                    // Before closing, send the queued messages, which include the backends' last states.
                     std::iter::from_fn(|| self.messages.try_recv().ok()).for_each(|message| backlog.push(message));
                     let rest = backlog.frames(SendQueue::next_past_window);
                     let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;
@@ -103,9 +103,7 @@ impl Backlog {
         match message {
             // Drop a renewal request while the link is jammed. The agent retries it.
             MessageFromDrone::RenewKeys(_) if self.queue.is_jammed(now) => {}
-            MessageFromDrone::Heartbeat(_)
-            | MessageFromDrone::RenewKey(_)
-            | MessageFromDrone::RenewKeys(_) => {
+            MessageFromDrone::Heartbeat(_) | MessageFromDrone::RenewKeys(_) => {
                 self.urgent
                     .extend(frame(&message).inspect(|frame| self.queue.count_urgent(frame.len(), now)));
             }

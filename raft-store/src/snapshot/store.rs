@@ -9,11 +9,11 @@
 //! ```
 
 use crate::raft::types::SnapshotMeta;
-use crate::rocksdb::wal_check::{Damage, damaged_manifest};
+use crate::rocksdb::wal_check::damaged_manifest;
 use crate::snapshot::partial::is_incoming;
 use crate::snapshot::transfers::Transfers;
 use crate::state::read_only::read_meta;
-use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir};
+use crate::system::files::{damage, remove_dir_if_there, remove_entry, sync_dir};
 use crate::system::raft_thread::offload_disk_work;
 use parking_lot::Mutex;
 use std::io;
@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// A complete snapshot's directory. Once replaced, it is deleted when the last reference is dropped.
+#[derive(Debug)]
 pub struct SnapshotDir {
     pub path: PathBuf,
     replaced: AtomicBool,
@@ -31,12 +32,6 @@ impl SnapshotDir {
     /// Wraps a directory that is deleted on drop, unless it has been renamed by then.
     pub fn temporary(path: PathBuf) -> Arc<Self> {
         Arc::new(Self { path, replaced: AtomicBool::new(true) })
-    }
-}
-
-impl std::fmt::Debug for SnapshotDir {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "SnapshotDir({})", self.path.display())
     }
 }
 
@@ -56,6 +51,7 @@ impl Drop for SnapshotDir {
 
 pub type SnapshotData = Arc<SnapshotDir>;
 
+#[derive(Default)]
 pub struct Snapshots {
     root: PathBuf,
     next: AtomicU64,
@@ -125,22 +121,14 @@ impl Snapshots {
                         "it holds the state as of index {index}, not of the one it is named by: records are lost from {}",
                         record_files(&path)?.join(" or ")
                     );
-                    return Err(Damage { file: path, what }.into());
+                    return Err(damage(&path, what));
                 }
                 Some((meta, Arc::new(SnapshotDir { path, replaced: AtomicBool::new(false) })))
             }
             None => None,
         };
-        Ok(Self {
-            root: root.to_owned(),
-            next: AtomicU64::new(1),
-            current: Mutex::new(current),
-            publishing: Mutex::default(),
-            transfers: Transfers::default(),
-            closed: AtomicBool::new(false),
-            paused: AtomicBool::new(false),
-            lacks_space: AtomicBool::new(false),
-        })
+        let current = Mutex::new(current);
+        Ok(Self { root: root.to_owned(), next: AtomicU64::new(1), current, ..Self::default() })
     }
 
     pub fn root(&self) -> &Path {

@@ -2,10 +2,10 @@
 
 use crate::commands::cluster::retry_until_done;
 use crate::common::certificates::acme_request;
-use crate::common::{CliError, Out, every};
+use crate::common::{CliError, Out, every, if_found};
 use crate::machine;
 use crate::machine::args::{MachineArgs, domain};
-use crate::machine::checks::{self, verdict};
+use crate::machine::checks::{self, refused, verdict};
 use crate::machine::install::{self, POLL};
 use crate::machine::isolation;
 use crate::machine::layout::{AUTHORITY, BOOTSTRAP_TOKEN, CA, Layout, delete};
@@ -25,7 +25,7 @@ use holdfast_api::machines::{
     BackupStore, CreateJoinToken, IsolationSettings, JoinRequest, PLACEHOLDER_DOMAIN, SharedSettings,
 };
 use holdfast_api::{ApiErrorKind, LeaseConfig};
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, RequestOptions};
 use holdfast_joining::{AuthorityDir, JoinToken, SETTINGS_FILE, program_token, random_hex};
 use holdfast_settings::duration_ms;
 use nix::unistd::Uid;
@@ -57,7 +57,7 @@ pub(crate) struct InitArgs {
     /// Directory of the CA for --acme; by default that of Let's Encrypt
     #[arg(long, value_name = "URL")]
     acme_directory: Option<String>,
-    /// Networks that reach the ports of isolated backends without a proxy
+    /// Networks that may connect to isolated backends directly, without a proxy
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = isolation::network)]
     allow_inbound: Vec<String>,
     /// Store for keys' files: cluster:// for the controllers' own disks, s3://BUCKET/PREFIX with the AWS_*
@@ -108,26 +108,22 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
     let machine = Machine::new(&request, None);
     let mut problems = checks::local_problems(&layout, &args.machine, &machine, is_resumed).await;
     let shared = shared_settings(&layout, &args, &machine, &mut problems).await;
-    let earlier = layout
-        .path(AUTHORITY)
-        .join(SETTINGS_FILE)
-        .exists()
-        .then(|| AuthorityDir::read(&layout.path(AUTHORITY)));
-    let authority = match earlier.transpose().map_err(CliError::Failed)? {
-        Some(earlier) => {
-            let domain = &earlier.settings.domain;
-            problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
-            // The interrupted run's controller may be running, so the kind of store must not change.
-            if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
-                let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
-                problems.push(repeat(&format!("--files-store {store}")));
-            }
-            // The interrupted run's drone may be running too, so the isolation flags must not change.
-            let flags = isolation_flags(&earlier.settings);
-            problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
-            AuthorityDir { settings: shared, ..earlier }
+    let authority_dir = layout.path(AUTHORITY);
+    let authority = if authority_dir.join(SETTINGS_FILE).exists() {
+        let earlier = AuthorityDir::read(&authority_dir).map_err(CliError::Failed)?;
+        let domain = &earlier.settings.domain;
+        problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
+        // The interrupted run's controller may be running, so the kind of store must not change.
+        if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
+            let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
+            problems.push(repeat(&format!("--files-store {store}")));
         }
-        None => AuthorityDir::create(shared).map_err(CliError::Failed)?,
+        // The interrupted run's drone may be running too, so the isolation flags must not change.
+        let flags = isolation_flags(&earlier.settings);
+        problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
+        AuthorityDir { settings: shared, ..earlier }
+    } else {
+        AuthorityDir::create(shared).map_err(CliError::Failed)?
     };
     verdict(&problems)?;
     if acme.is_some() && !is_resumed {
@@ -186,14 +182,17 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
     };
     let Machine { name, address, .. } = earlier.clone();
     if unfinished.joins_ca.is_some() {
-        verdict(&["this machine has begun to join a cluster; repeat `holdfast join`, or run `holdfast leave --force`".to_owned()])?;
+        return Err(refused(
+            "this machine has begun to join a cluster; repeat `holdfast join`, or run \
+             `holdfast leave --force`",
+        ));
     }
     if given.name.as_ref().is_some_and(|given| *given != name)
         || given.address.is_some_and(|given| given != address)
         || roles.is_some_and(|given| given != earlier.roles)
     {
         let roles = holdfast_api::machine::roles_text(&earlier.roles);
-        verdict(&[repeat(&format!("--name {name} --address {address} --roles {roles}"))])?;
+        return Err(refused(repeat(&format!("--name {name} --address {address} --roles {roles}"))));
     }
     Ok((JoinRequest { seed: unfinished.seed, name, address, roles: earlier.roles }, true))
 }
@@ -285,20 +284,20 @@ async fn set_up(
                     .await?;
             client(&JoinToken::parse(&token)?.secret())?.join(request).await?;
         }
-        unless_missing(admin.revoke_join_token(OWN_TOKEN).await)?;
-        unless_missing(admin.revoke_access_token(BOOTSTRAP_NAME).await)?;
+        if_found(admin.revoke_join_token(OWN_TOKEN).await)?;
+        if_found(admin.revoke_access_token(BOOTSTRAP_NAME).await)?;
         install::write_settings(plan, Entry::Added, api_ca, proxy_ca)?;
         delete(&layout.path(BOOTSTRAP_TOKEN))?;
         install::start(layout, machine, &own, out).await?;
         if args.files_backup.is_some() && !machine.has(MachineRole::Drone) {
-            // A backup needs a store that the cluster owns, and there may never be a drone that claims it.
-            // The store is new, so there is nothing to lose.
+            // Claim the built-in store: backups need an owned store, and without a drone nothing else claims
+            // it. Accepting a loss is safe, because the store is new.
             let accept_loss = true;
             retry_until_done(|| admin.take_over_files_with(Some(CLUSTER_STORE), accept_loss)).await?;
         }
         let acme = match acme {
             Some(acme) => admin.enable_acme(acme).await?,
-            // An interrupted run may have enabled ACME.
+            // Read the ACME settings even without `--acme`, since an interrupted run may have enabled it.
             None => admin.acme().await.unwrap_or_default(),
         };
         install::first_backup(layout, out).await;
@@ -340,10 +339,6 @@ async fn form_cluster(first: &Client, args: &InitArgs, machine: &Machine) -> Res
 
 /// Creates a join token, first revoking any of that name that an interrupted run left behind.
 async fn replace_token(admin: &Client, token: CreateJoinToken) -> Result<String, CliError> {
-    unless_missing(admin.revoke_join_token(&token.name).await)?;
+    if_found(admin.revoke_join_token(&token.name).await)?;
     Ok(admin.create_join_token(&token).await?.token)
-}
-
-fn unless_missing(revoked: Result<(), ClientError>) -> Result<(), ClientError> {
-    revoked.or_else(|error| if error.kind() == Some(ApiErrorKind::NotFound) { Ok(()) } else { Err(error) })
 }

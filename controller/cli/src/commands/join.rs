@@ -5,7 +5,7 @@ use crate::common::format::clean;
 use crate::common::{CliError, Out, every, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
-use crate::machine::checks::{self, verdict};
+use crate::machine::checks::{self, refused, verdict};
 use crate::machine::install;
 use crate::machine::isolation;
 use crate::machine::layout::{CA, Layout, RECORD, delete};
@@ -22,9 +22,9 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::http::SetMember;
 use holdfast_api::machine::{MachineRole, ProgramToken};
-use holdfast_api::machines::SharedSettings;
 use holdfast_api::machines::{
     API_PORT, ControllerAddresses, JoinCheck, JoinRequest, JoinTerms, JoinTokenInfo, Joined, PEER_PORT,
+    SharedSettings,
 };
 use holdfast_api::written::read_text;
 use holdfast_client::{Client, ClientError, RequestOptions};
@@ -69,7 +69,10 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     let (ca, source) = progress::until("looking for the cluster", find_cluster(&token)).await?;
     if earlier.as_ref().is_some_and(|(_, unfinished)| unfinished.joins_ca.as_ref() != Some(&ca)) {
-        verdict(&["an init, or a join to another cluster, was interrupted here; repeat it, or run `holdfast leave --force`".to_owned()])?;
+        return Err(refused(
+            "an init, or a join to another cluster, was interrupted here; repeat it, or run \
+             `holdfast leave --force`",
+        ));
     }
     let ca_file = tempfile::NamedTempFile::new().and_then(|file| std::fs::write(&file, &ca).map(|()| file));
     let ca_file = ca_file.map_err(|error| CliError::io("writing a temporary file", error))?;
@@ -82,13 +85,10 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
     let given = &args.machine;
     let is_resumed = earlier.is_some();
     let (earlier, unfinished) = earlier.unzip();
+    let name = given.name.clone().or(earlier.as_ref().map(|it| it.name.clone()));
     let request = JoinRequest {
         seed: unfinished.map_or_else(random_hex, |unfinished| unfinished.seed),
-        name: given
-            .name
-            .clone()
-            .or(earlier.as_ref().map(|it| it.name.clone()))
-            .map_or_else(checks::default_name, Ok)?,
+        name: name.map_or_else(checks::default_name, Ok)?,
         address: given.address.or(earlier.as_ref().map(|it| it.address)).unwrap_or(source),
         roles: match earlier {
             _ if !given.roles.is_empty() => given.roles.iter().copied().collect(),
@@ -118,7 +118,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // Another machine used up the token first, or the token has just expired.
+        // Undo the first write if the token is refused: it has just expired, or was just used up.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -148,8 +148,8 @@ fn is_remote(store: &str) -> bool {
     !is_cluster_store(store) && !store.starts_with("file:")
 }
 
-/// Tests this machine's own access to the store, and returns the settings with it. This cannot be an early
-/// check, because a machine gets the credentials only when it is admitted.
+/// Tests that this machine can use the files store, and returns `shared` with this machine's way to reach it.
+/// This runs after the other checks, because a machine gets the credentials only when it is admitted.
 async fn with_own_store(
     shared: &SharedSettings,
     machine: &Machine,
@@ -318,7 +318,7 @@ async fn set_up(
     out: &Out,
 ) -> Result<(), CliError> {
     let Plan { layout, machine, shared, .. } = *plan;
-    // Only warn: this check needs admission first, and failing now would strand a new controller.
+    // Only warn of an unusable backup store: after admission, a failure would strand a new controller.
     if let Some(problem) =
         shared.files_backup.as_ref().and_then(|store| checks::backup_problem(layout, &store.url))
     {
@@ -332,12 +332,8 @@ async fn set_up(
     renew::certificates(layout, machine, options).await?;
     if machine.has(MachineRole::Controller) && has_systemd(layout) {
         services::enable(Service::Controller).await?;
-        let admin = machine::client(
-            members,
-            &layout.path(CA),
-            &program_token(plan.seed, ProgramToken::Admin),
-            options,
-        )?;
+        let token = program_token(plan.seed, ProgramToken::Admin);
+        let admin = machine::client(members, &layout.path(CA), &token, options)?;
         let change = SetMember { id: None, peer_addr: machine.peer_addr() };
         let added = cluster::retry_if_changing(&admin, || admin.set_member(&change)).await?;
         cluster::wait_for_vote(&admin, &change, added.id, Instant::now() + VOTE_DEADLINE).await?;

@@ -1,13 +1,12 @@
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, if_found, progress};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{BACKUP_ENV, CA, CLUSTER_DATA, Layout, SETTINGS, delete, set_aside};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
-use crate::machine::settings_files::variables;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
@@ -24,8 +23,8 @@ use tokio::time::{Instant, sleep};
 const POLL: Duration = Duration::from_secs(1);
 /// Time allowed after the drain deadline for backends to stop and save their files.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Time allowed for machines to report to a new controller. In the largest clusters they fetch the member
-/// list once a minute, and report just as rarely.
+/// How long `leave` waits until all machines report to a controller other than this one. In the largest
+/// clusters, a machine fetches the member list and reports only once a minute.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(150);
 const LISTING_MS_MAX: u64 = 5_000;
 
@@ -143,7 +142,7 @@ async fn leave_cluster(
     }
 }
 
-/// Fails unless a majority of the `others` controllers is ready. The cluster checks only after the drain.
+/// Fails unless a majority of `others` is ready. The cluster would refuse the leave only after the drain.
 async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
     let asked = join_all(
         others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
@@ -167,7 +166,7 @@ async fn wait_until_known(
     options: &RequestOptions,
 ) -> Result<(), CliError> {
     // Use the backup token, because the machine's own token is not allowed to list machines.
-    let token = variables(&layout.read(BACKUP_ENV)?.unwrap_or_default()).remove("HOLDFAST_TOKEN");
+    let token = layout.read_variables(BACKUP_ENV)?.remove("HOLDFAST_TOKEN");
     let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
     // Use a new client for each request, because a reused one would learn the leader and ask it, not `url`.
     let reporting_to = async |url: String| {
@@ -178,7 +177,7 @@ async fn wait_until_known(
     };
     let until = Instant::now() + FOLLOW_TIMEOUT;
     loop {
-        // If the local controller is down, no machine can learn the members from it, so do not wait.
+        // Wait for no machine if the local controller is down, since none can learn the members from it.
         let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
         for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
             dependent.retain(|name| !names.contains(name));
@@ -203,10 +202,8 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
     let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT));
     let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };
     loop {
-        let remaining = match client.drain_own_drone(&request).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => 0,
-            drained => drained?.remaining.unwrap_or(0),
-        };
+        let drained = if_found(client.drain_own_drone(&request).await)?;
+        let remaining = drained.and_then(|drained| drained.remaining).unwrap_or(0);
         if remaining == 0 {
             return Ok(());
         }

@@ -5,6 +5,7 @@ use crate::common::output::Out;
 use holdfast_api::http::ClockOffsets;
 use holdfast_api::time::ClusterTime;
 use holdfast_client::{Client, ClientError, RequestOptions};
+use tokio::time::Instant;
 
 const DEADLINE_MS: u64 = 2_000;
 
@@ -13,7 +14,11 @@ pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientEr
     Ok(ClusterTime::from_ms(client.get_cluster().await?.cluster_time))
 }
 
-/// Converts cluster time to wall-clock time. The default has no offsets, and converts nothing.
+pub(crate) fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Converts cluster time to wall-clock time. `Clock::default()` leaves times unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Clock(pub(crate) ClockOffsets);
 

@@ -32,11 +32,11 @@ use tracing::{debug, info, warn};
 pub const CONTROLLERS_MAX: usize = 32;
 /// Timeout for a controller's response. TCP, TLS and the request take three round trips of up to 500 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Time for TCP connects to all addresses of a name together: 600 ms for each of five.
+/// Total timeout for connecting to a host name by TCP. It allows 600 ms for each of five IP addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of [`Discovery::is_ready`], for which the controller also has to contact a majority.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
-/// Longest wait for the leader once another usable controller has answered.
+/// How long the search for a controller still waits for the leader once a usable follower has responded.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// Tracks the known controllers and their failures, and chooses which to connect to.
@@ -62,7 +62,6 @@ enum Reply {
 #[derive(Debug)]
 struct Answer {
     url: String,
-    /// The leader according to this controller.
     leader: Option<String>,
 }
 
@@ -142,7 +141,7 @@ impl Discovery {
         let known = self.members.order().into_iter();
         let mut pending: FuturesUnordered<_> = known.filter_map(&mut ask_once).collect();
         let mut answers = Vec::new();
-        // Allow two timeouts, since a response may trigger a request to the leader that it names.
+        // Allow time for two requests in a row, since a response may name a leader that must be asked too.
         let mut end = Instant::now() + 2 * ANSWER_TIMEOUT;
         while let Ok(Some(reply)) = tokio::time::timeout_at(end, pending.next()).await {
             let answer = match reply {
@@ -174,10 +173,10 @@ impl Discovery {
         answers
     }
 
-    /// Asks `url` for the leader. Returns `None` if it does not respond, `Some(None)` if it knows no leader.
-    pub async fn ask(&self, url: &str) -> Option<Option<String>> {
+    /// Asks `url` for the leader. Returns `None` if it does not respond, or knows no leader.
+    async fn leader_named_by(&self, url: &str) -> Option<String> {
         match self.reply_of(url).await? {
-            Reply::Leader(leader) => Some(leader),
+            Reply::Leader(leader) => leader,
             Reply::UseTls(_) => None,
         }
     }
@@ -212,12 +211,12 @@ impl Discovery {
 
     /// Returns the leader's URL if it differs from `url`, responds, and confirms that it leads.
     pub async fn better_than(&self, url: &str) -> Option<String> {
-        let named = self.ask(url).await??;
+        let named = self.leader_named_by(url).await?;
         if named == url || self.is_avoided(&named) {
             return None;
         }
         // Confirm with the named leader, since a follower's view may be stale.
-        (self.ask(&named).await?? == named).then_some(named)
+        (self.leader_named_by(&named).await? == named).then_some(named)
     }
 
     /// Returns whether the controller can serve requests, which requires it to reach a majority.

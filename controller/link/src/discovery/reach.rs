@@ -1,11 +1,11 @@
 //! Probes every known controller at an administrator's request.
 
-use super::trial::cause;
 use super::{CONNECT_TIMEOUT, Discovery, http_client};
 use futures::future::join_all;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::reach::UrlProbe;
 use holdfast_members::{LISTING_PATH, MemberListing};
+use holdfast_tls::failure_reason;
 use reqwest::{Client, StatusCode};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,12 +60,12 @@ impl Discovery {
     /// Returns the id of the member that responds at `url`, if it identifies itself.
     async fn responder(&self, http: &Client, url: &str, may_list: bool) -> Result<Option<u64>, String> {
         let request = self.members.prepare(http.get(format!("{url}{LISTING_PATH}")), url);
-        let response = request.send().await.map_err(|error| cause(&error))?;
+        let response = request.send().await.map_err(|error| failure_reason(&error))?;
         match response.status() {
             StatusCode::OK => {
                 Ok(MemberListing::read(response).await.ok_or("it is no controller")?.answered_by)
             }
-            // Count a refusal as reachable, since a `--forward-auth` service may allow only the socket.
+            // Count a refusal as reachable, since a `--forward-auth` service may allow only WebSocket paths.
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !may_list => Ok(None),
             status => Err(format!("HTTP {status}")),
         }

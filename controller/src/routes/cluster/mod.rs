@@ -138,9 +138,8 @@ async fn cluster(
     match query.text("from")? {
         None => {}
         Some("leader") => {
-            let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
             let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader is responding");
-            let leader = leader.ok_or_else(no_answer)?;
+            let leader = app.leader_id().ok_or_else(no_answer)?;
             if leader != app.store.id() && !was_forwarded(&headers) {
                 let response = forward(&app, leader, &uri, &headers, LEADER_TIMEOUT).await;
                 return response.ok().flatten().ok_or_else(no_answer);
@@ -282,10 +281,10 @@ fn not_the_leader(status: &ReplicaStatus) -> Failure {
     let this = format!("member {} is not the leader, so it has nothing to hand over", status.id);
     match &status.leader {
         Some(LeaderInfo { url: Some(url), .. }) => {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("{this}; ask the leader, {url}"))
+            Failure::bad_request(format!("{this}; ask the leader, {url}"))
         }
         Some(LeaderInfo { id, url: None }) => {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("{this}; ask the leader, member {id}"))
+            Failure::bad_request(format!("{this}; ask the leader, member {id}"))
         }
         // The request is valid, and may succeed once there is a leader.
         None => Failure::new(ApiErrorKind::NoLeader, format!("{this}; no leader is known now")),

@@ -1,9 +1,9 @@
 //! Routes that save a key's files on request, name checkpoints, and fork files.
 
-use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, key_of, owned_epoch, run_detached, save_now};
+use super::jobs::{BY_TEMPLATE, HELD, UNAVAILABLE, find_store, owned_epoch, run_detached, save_now};
 use crate::app::App;
 use crate::error::Failure;
-use crate::files::checkpoints::{check_access, check_template, is_admin, propose, record_of};
+use crate::files::checkpoints::{check_access, check_template, propose, record_of};
 use crate::files::choice::{SaveChoice, no_such_name};
 use crate::files::fork::{Fork, empty_target};
 use crate::files::jobs::StoreDrones;
@@ -12,6 +12,7 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::routes::files::{NO_FILES, info};
+use crate::routes::keys::key_of;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveKind};
@@ -93,8 +94,8 @@ async fn save_as(app: &App, key: KeyConfig, name: String) -> Result<FilesInfo, F
 
 /// Saves the key's files, and transfers them to `template`, or to no template if that is empty.
 async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> Result<FilesInfo, Failure> {
-    if !is_admin(caller) {
-        return Err(Failure::new(ApiErrorKind::Forbidden, "give_to needs an admin token"));
+    if !caller.is_admin() {
+        return Err(Failure::forbidden("give_to needs an admin token"));
     }
     let template = Some(template).filter(|name| !name.is_empty());
     template.iter().try_for_each(|name| check_name("give_to", name))?;

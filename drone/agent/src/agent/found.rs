@@ -18,7 +18,6 @@ impl Agent {
         self.unread += 1;
     }
 
-    /// Handles the result of reading a backend's directory.
     pub(super) fn looked(&mut self, id: &str, judged: Option<Judged>, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         if !matches!(backend.phase, Phase::Unread) {
@@ -150,18 +149,9 @@ impl Agent {
     /// Stops renewing the key of a backend whose end cannot be reported. The drone keeps listing the backend
     /// until the key has expired.
     pub(super) fn let_expire(&mut self, id: &str, now: i64) {
-        let Some(backend) = self.backends.get_mut(id) else { return };
-        backend.phase = Phase::Unreported;
-        backend.desired = None;
-        backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
-        self.keeper.ended(id);
-        self.activity.forget(id);
-        self.drains.remove(id);
-        self.confirmed(id);
+        self.release(id, Phase::Unreported);
         self.admission.adopted(id, i64::MAX);
         self.timers.set(&id.to_owned(), Some(now.saturating_add_unsigned(EXPIRY_MS_MAX)));
-        self.alive -= 1;
         self.finish_move(now);
     }
 
@@ -202,7 +192,6 @@ impl Agent {
         }
     }
 
-    /// Handles the timeout of a backend's current phase.
     pub(super) fn timer_fired(&mut self, id: &str, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
         match &backend.phase {
@@ -219,7 +208,7 @@ impl Agent {
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });
             }
-            // The key has expired, so stop deferring its spawns: other drones may already start its backends.
+            // The backend's key has expired, so stop deferring new spawns of it, which any drone may now get.
             Phase::Ending => self.confirmed(id),
             Phase::Watched => self.await_guard(id, now),
             Phase::Over => {}
@@ -233,7 +222,7 @@ impl Agent {
             EndNow::Soft { kill_boot_ms } => (TerminationKind::Soft, self.clock.of_boot_ms(kill_boot_ms)),
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
-        // Ignore the lease of a cluster that the drone is moving to, which does not apply to this backend.
+        // While the drone moves to another cluster, ignore the lease timing, which is the new cluster's.
         let lease = if self.cluster.moving_to.is_none() { self.lease_of(id) } else { None };
         let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(lease);
         let Some(backend) = self.backends.get_mut(id) else { return };

@@ -143,7 +143,6 @@ pub struct Agent {
     found_at_start: BTreeSet<String>,
     /// When each backend's current phase times out.
     timers: Schedule<String>,
-    /// The number of backends that have not ended.
     alive: usize,
     /// The number of backend directories, found at startup, that have not been read yet.
     unread: usize,
@@ -423,7 +422,7 @@ impl Agent {
     /// Reports a backend's state changes, and forwards a termination to the lease keeper and the guard.
     fn carry_out(&mut self, id: &str, changes: Changes, kill_at: i64, now: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        // The leader starts kept keys and alarms only as fast as drones report `waiting`, so report at once.
+        // The leader paces the starts that it initiates by their `waiting` reports, so do not batch those.
         let is_paced = matches!(backend.options.started_by, Some(StartCause::Keep | StartCause::Alarm));
         for state in changes.states {
             let status = state.status();
@@ -511,7 +510,8 @@ impl Agent {
             self.watch_connections(id);
         }
         if failed || (exited && !ends_softly) {
-            // Stop renewing the key, except in a soft termination, which needs it for the grace period.
+            // The backend has failed or exited, so stop renewing its key. After an exit during a soft
+            // termination, renewals continue, since the grace period needs the key.
             self.keeper.ending(id, TerminationKind::Hard);
         }
         if gone {
@@ -543,35 +543,36 @@ impl Agent {
         if !backend.is_alive() {
             return;
         }
-        backend.phase = Phase::Over;
-        backend.desired = None;
-        backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         // Acknowledge all pending actions, since the backend's end has carried them out.
         let acks = std::mem::take(&mut backend.spawn_acks).into_iter();
         let acks: Vec<String> = acks.chain(backend.end_acks.drain(..).map(|(id, _)| id)).collect();
+        self.release(id, Phase::Over);
         for action_id in acks {
             self.acknowledge(action_id);
         }
+        self.timers.set(&id.to_owned(), None);
+        self.finish_move(now);
+    }
+
+    /// Stops supervising a backend and renewing its key. `phase` is one in which it is not alive.
+    fn release(&mut self, id: &str, phase: Phase) {
+        let Some(backend) = self.backends.get_mut(id) else { return };
+        backend.phase = phase;
+        backend.desired = None;
+        backend.connections_watched = false;
+        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         self.keeper.ended(id);
         self.activity.forget(id);
         self.drains.remove(id);
-        self.timers.set(&id.to_owned(), None);
         self.confirmed(id);
         self.alive -= 1;
-        self.finish_move(now);
     }
 
     /// Lets spawns for an inherited backend's key proceed. Called once that backend's lease renewal is
     /// answered, or the backend has ended.
     fn confirmed(&mut self, id: &str) {
         let Some(key) = self.backends.get_mut(id).and_then(|backend| backend.delays.take()) else { return };
-        if let Some(delaying) = self.delaying.get_mut(&key) {
-            delaying.remove(id);
-            if delaying.is_empty() {
-                self.delaying.remove(&key);
-            }
-        }
+        self.delaying.remove_member(&key, id);
     }
 
     /// Converts an inherited backend's deadlines to this process's drone time, with a renewal due at once.

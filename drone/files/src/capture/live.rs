@@ -89,8 +89,8 @@ impl LiveFiles {
         files.must_save.store(false, Relaxed);
         let tracker = &mut block_on(files.state.clone().lock_owned()).tracker;
         tracker.set_baseline();
-        // Bound the scan, at three steps per entry, since a backend's start waits. A later scan does the
-        // rest.
+        // Limit this scan, since the backend's start waits for it. Each entry takes three steps. A later scan
+        // covers the remaining entries.
         let mut steps = 0..3 * WATCHED_ENTRIES_MIN;
         if tracker.refresh(Purpose::Update, &mut || steps.next().map(drop).ok_or_else(cancelled)) == Ok(true)
         {
@@ -142,12 +142,7 @@ impl LiveFiles {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
         *base = None;
         tracker.refresh(Purpose::Update, &mut step)?;
-        let mut dirs = Dirs::new(tracker.dir())?;
-        let mut cursor = Some(AuditCursor::default());
-        while let Some(at) = cursor {
-            step()?;
-            cursor = tracker.audit(&mut dirs, at, None);
-        }
+        tracker.audit_metadata(&mut step)?;
         tracker.refresh(Purpose::Update, &mut step)?;
         let ids = tracker.mirror.all_ids().filter(|&id| tracker.is_assumed_saved(id));
         let inodes =
@@ -161,13 +156,8 @@ impl LiveFiles {
     /// rely on inotify. The backend must have ended. Blocks, but reads no file.
     pub fn is_untouched(&self) -> bool {
         let LiveState { tracker, base, .. } = &mut *block_on(self.state.lock());
-        if base.is_some() || self.must_save.load(Relaxed) {
+        if base.is_some() || self.must_save.load(Relaxed) || tracker.audit_metadata(&mut || Ok(())).is_err() {
             return false;
-        }
-        let Ok(mut dirs) = Dirs::new(tracker.dir()) else { return false };
-        let mut cursor = Some(AuditCursor::default());
-        while let Some(at) = cursor {
-            cursor = tracker.audit(&mut dirs, at, None);
         }
         let is_complete = tracker.refresh(Purpose::Scan, &mut || Ok(())) == Ok(true);
         is_complete && !tracker.changes.needs_capture() && tracker.changes.doubtful.is_empty()
@@ -269,8 +259,8 @@ impl LiveState {
         let ids: Vec<Id> = tracker.changes.doubtful.iter().copied().collect();
         tracker.wait_out_stamps(&ids);
         let is_exact = accuracy == Accuracy::Exact;
-        // With `Inexact` accuracy, always inspect the writing processes: no client is waiting for the result,
-        // and it spares later rereads.
+        // Query the writers' mappings and direct I/O, which spares later rereads, unless a client is waiting
+        // (`Exact`) and the files are cheap to reread.
         let asks = !is_exact || cost(tracker, &ids) > DOUBTFUL_BYTES_MAX;
         let witness = WriterCache::new(asks.then_some(writers));
         let mut dirs = Dirs::new(tracker.dir())?;
@@ -300,8 +290,8 @@ impl LiveState {
         if known.is_some() && known == base.id() && base.catalog.format == SaveFormat::V2 {
             attach_by_id(tracker, &mut base.catalog)?;
         } else {
-            // Rescan until no directory is renamed during the scan. A file's timestamps prove its path
-            // unchanged only if they were read after the path.
+            // Rescan until no directory is renamed during a scan. A file's old timestamps prove that it has
+            // not moved only if they were read after its path was resolved.
             let mut is_settled = false;
             for _ in 0..SCANS_MAX {
                 let links = tracker.mirror.directory_links;

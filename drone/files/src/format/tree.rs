@@ -47,7 +47,6 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Creates a directory node that is owned by root and has the mtime `now_ms`.
     pub fn directory(mode: u32, now_ms: u64) -> Self {
         let mtime_seconds = (now_ms / 1000) as i64;
         Self { kind: Kind::Directory, mode, uid: 0, gid: 0, mtime_seconds, mtime_nanos: 0, size: 0 }
@@ -90,51 +89,36 @@ pub(crate) struct Tree {
     pub extents: Vec<FileExtent>,
 }
 
-fn too_large(limit: std::fmt::Arguments<'_>) -> FilesError {
-    FilesError::TooLarge(format!(
+fn check_limit(is_within: bool, limit: std::fmt::Arguments<'_>) -> Result<()> {
+    if is_within {
+        return Ok(());
+    }
+    Err(FilesError::TooLarge(format!(
         "the files exceed the limit of {limit}; remove some, leave them out with `files.exclude`, or use a `mount` instead"
-    ))
+    )))
 }
 
 pub(crate) fn check_data(bytes: u64) -> Result<()> {
-    if bytes <= DATA_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} GiB of data", DATA_BYTES_MAX >> 30)))
-    }
+    check_limit(bytes <= DATA_BYTES_MAX, format_args!("{} GiB of data", DATA_BYTES_MAX >> 30))
 }
 
 pub(crate) fn check_size(bytes: u64) -> Result<()> {
-    if bytes <= FILE_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} TiB for one file with its holes", FILE_BYTES_MAX >> 40)))
-    }
+    let tebibytes = FILE_BYTES_MAX >> 40;
+    check_limit(bytes <= FILE_BYTES_MAX, format_args!("{tebibytes} TiB for one file with its holes"))
 }
 
 pub(crate) fn check_depth(depth: usize) -> Result<()> {
-    if depth <= DEPTH_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{DEPTH_MAX} levels of directories")))
-    }
+    check_limit(depth <= DEPTH_MAX, format_args!("{DEPTH_MAX} levels of directories"))
 }
 
 pub(crate) fn check_names(bytes: usize) -> Result<()> {
-    if bytes <= NAMES_BYTES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{} MiB of names and link targets", NAMES_BYTES_MAX >> 20)))
-    }
+    let mebibytes = NAMES_BYTES_MAX >> 20;
+    check_limit(bytes <= NAMES_BYTES_MAX, format_args!("{mebibytes} MiB of names and link targets"))
 }
 
 /// Checks the number of entries. `count` does not include the root.
 pub(crate) fn check_count(count: usize) -> Result<()> {
-    if count <= ENTRIES_MAX {
-        Ok(())
-    } else {
-        Err(too_large(format_args!("{ENTRIES_MAX} files, directories and links")))
-    }
+    check_limit(count <= ENTRIES_MAX, format_args!("{ENTRIES_MAX} files, directories and links"))
 }
 
 pub(crate) fn is_valid_name(name: &[u8]) -> bool {
@@ -190,12 +174,16 @@ impl Tree {
         self.text(self.entries[entry as usize].name)
     }
 
+    pub fn node_index(&self, entry: u32) -> usize {
+        self.entries[entry as usize].node as usize
+    }
+
     pub fn node(&self, entry: u32) -> &Node {
-        &self.nodes[self.entries[entry as usize].node as usize]
+        &self.nodes[self.node_index(entry)]
     }
 
     pub fn target(&self, entry: u32) -> &[u8] {
-        self.text(self.targets[self.entries[entry as usize].node as usize])
+        self.text(self.targets[self.node_index(entry)])
     }
 
     pub fn parent(&self, entry: u32) -> u32 {
@@ -225,8 +213,9 @@ impl Tree {
         first
     }
 
-    /// Returns the extents of `node`. `self.extents` must be sorted by node.
-    pub fn extents_of(&self, node: u32) -> &[FileExtent] {
+    /// Returns the extents of the entry's node. `self.extents` must be sorted by node.
+    pub fn extents_of(&self, entry: u32) -> &[FileExtent] {
+        let node = self.entries[entry as usize].node;
         let from = &self.extents[self.extents.partition_point(|it| it.node < node)..];
         &from[..from.partition_point(|it| it.node == node)]
     }

@@ -8,7 +8,6 @@
 
 use crate::store::connection::{CONNECT_TIMEOUT, MeteredClient, SendError};
 use crate::store::error::{FilesError, Result};
-use crate::store::http::innermost;
 use crate::store::link::{Link, STALL_TIMEOUT, Turn};
 use crate::store::objects::{Folder, Objects, READ_BYTES_MAX, joined};
 use crate::store::traffic::Payload;
@@ -207,8 +206,8 @@ impl Controllers {
         }
     }
 
-    /// Resolves once another controller is chosen and the transfer has stalled. A failed readiness probe is
-    /// not enough, since congestion can delay any probe.
+    /// Resolves when a request to `url` should be abandoned: another controller is chosen, and the transfer
+    /// has stalled. A failed readiness probe alone is not enough, since congestion can delay any probe.
     async fn given_up(&self, url: &str, turn: &Turn) {
         loop {
             self.replaced(url).await;
@@ -336,7 +335,7 @@ impl Controllers {
 }
 
 fn cannot_reach(controller: &str, error: &(dyn Error + 'static)) -> String {
-    let why = holdfast_tls::explain(error).unwrap_or_else(|| innermost(error).to_string());
+    let why = holdfast_tls::failure_reason(error);
     format!("cannot reach {controller}: {why}")
 }
 

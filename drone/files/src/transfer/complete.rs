@@ -4,8 +4,7 @@
 
 use crate::budget::progress::Progress;
 use crate::budget::{DOWNLOADS, blocking};
-use crate::format::catalog::Item;
-use crate::format::chunk::{Chunk, Object};
+use crate::format::chunk::{Chunk, Object, Span};
 use crate::format::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
 use crate::format::retention;
 use crate::store::error::{FilesError, Result};
@@ -23,7 +22,7 @@ type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     pub store: &'a Store,
-    /// Whether to verify chunk hashes, which needs the file listing. Replicas verify whole objects instead.
+    /// Whether to verify each copied chunk's hash. Replicas of the built-in store verify whole objects.
     pub is_verified: bool,
     pub objects_at_once: usize,
 }
@@ -91,13 +90,15 @@ impl KeyStore {
         let mut objects = other_objects(&manifest);
         let mut sizes = self.sizes(objects.iter().map(Object::name)).await?.into_iter();
         objects.retain(|object| sizes.next().flatten() != Some(object.size()));
-        // Copy older saves' manifests last: until this save's exists, one could pass for the newest.
+        // Copy older saves' manifests last: until this save is complete, one could pass for the latest save.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
         let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
         let chunks_in = |object: &Object| chunks.get(&object.name()).map_or(&[][..], Vec::as_slice);
-        let copies: Vec<_> =
-            objects.iter().map(|it| self.copy_object(&source, it, chunks_in(it)).boxed()).collect();
+        let copies: Vec<_> = objects
+            .iter()
+            .map(|it| self.copy_object(&source, *it, chunks_in(it), it.name()).boxed())
+            .collect();
         futures::stream::iter(copies).buffer_unordered(from.objects_at_once).try_collect::<()>().await?;
         if let Some(bytes) = unwritten {
             source.check_object(&manifest.own, &bytes, chunks_in(&manifest.own))?;
@@ -135,8 +136,8 @@ impl KeyStore {
 
     /// Reads a manifest, or returns `None` if it is missing, damaged or truncated.
     async fn whole_manifest(&self, id: SaveId) -> Result<Option<Manifest>> {
-        // Ask for the size first. In the built-in store, a majority of controllers can then tell that the
-        // object is missing, whereas a read needs all of them for that.
+        // Ask for the size before reading. The built-in store can report a missing object to a size request
+        // with a majority of the controllers, but to a read only if all of them respond.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
         match self.manifest(id).await {
             Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),
@@ -151,7 +152,7 @@ impl KeyStore {
         let (manifest, mut catalog) = self.catalog(id, &turn).await?;
         blocking(move || {
             let mut chunks = Chunks::new();
-            catalog.each_item(|item: Item| {
+            catalog.each_item(|item| {
                 if let Some(extent) = item.extent()
                     && let Some(object) = manifest.slots[extent.chunk.slot as usize]
                 {
@@ -163,27 +164,25 @@ impl KeyStore {
         .await
     }
 
-    async fn copy_object(&self, source: &Self, object: &Object, chunks: &[Chunk]) -> Result<()> {
+    /// Copies `object` from `source` to the name `to`, after verifying its size and `chunks`.
+    pub(crate) async fn copy_object(
+        &self,
+        source: &Self,
+        object: Object,
+        chunks: &[Chunk],
+        to: ObjectName,
+    ) -> Result<()> {
         let bytes = source.get(object.name(), None).await?;
-        source.check_object(object, &bytes, chunks)?;
-        self.put(object.name(), vec![bytes]).await
+        source.check_object(&object, &bytes, chunks)?;
+        self.put(to, vec![bytes]).await
     }
 
     pub(crate) fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
         if bytes.len() as u64 != object.size() {
             return Err(self.damaged(object.name(), "it has the wrong size"));
         }
-        let is_whole = |chunk: &Chunk| {
-            let start = object.start as usize + chunk.offset as usize;
-            bytes
-                .get(start..start + chunk.stored_len as usize)
-                .and_then(|stored| chunk.unpack(stored))
-                .is_some()
-        };
-        match chunks.iter().all(is_whole) {
-            true => Ok(()),
-            false => Err(self.damaged(object.name(), "the hash of a block does not match")),
-        }
+        let whole = Span { chunks: 0..chunks.len(), object: *object, bytes: 0..bytes.len() };
+        chunks.iter().try_for_each(|chunk| self.verified(chunk, &whole, bytes).map(drop))
     }
 }
 

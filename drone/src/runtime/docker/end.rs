@@ -62,14 +62,14 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
     let options = RemoveContainerOptionsBuilder::new().force(true).v(true).build();
     match timeout(REMOVE_MAX, docker.remove_container(id, Some(options))).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(EngineError::DockerResponseServerError { status_code: 404, .. })) => Ok(()),
+        Ok(Err(e)) if is_not_found(&e) => Ok(()),
         Ok(Err(e)) => Err(e.into()),
         Err(_) => Err(EndError::TooLong),
     }
 }
 
-/// Returns true if a container whose processes were never seen may be running: the engine says so, or the
-/// engine does not respond and its processes are not visible.
+/// Asks the engine whether a container is running. If the engine does not respond, returns true unless this
+/// drone can see the engine's processes, and so would have seen the container's.
 async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
     let says_running = match engine.client() {
         None => None,

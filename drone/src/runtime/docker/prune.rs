@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 /// The number of exited containers that are kept for their output.
 pub const ENDED_MAX: usize = 100;
-/// How long an exited container is kept until its output is archived, which may be failing on a full disk.
+/// The longest that an exited container is kept for its output to be archived, which a full disk can block.
 const ARCHIVE_WAIT_MAX: Duration = Duration::from_secs(600);
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 const LIST_MAX: Duration = Duration::from_secs(30);
@@ -84,14 +84,11 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     }
     // Skip backends that a task supervised before or after the listing. The next sweep covers them.
     let watched_after = runtime.watched();
-    let seen: Vec<OwnContainer> = describe_all(runtime, list)
-        .await?
-        .into_iter()
-        .map(|seen| OwnContainer {
-            watched: watched_before.contains(&seen.backend) || watched_after.contains(&seen.backend),
-            ..seen
-        })
-        .collect();
+    let mut seen = describe_all(runtime, list).await?;
+    for container in &mut seen {
+        let backend = &container.backend;
+        container.watched = watched_before.contains(backend) || watched_after.contains(backend);
+    }
     if !runtime.engine.is_docker().await {
         let dirs: Vec<PathBuf> = seen.iter().filter_map(|container| container.dir.clone()).collect();
         spawn_blocking(move || {
@@ -103,8 +100,8 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
         })
         .await?;
     }
-    // Collect the futures before streaming them, or the compiler cannot prove that they are `Send`.
     let ended_since = runtime.config.prune_after.and_then(|age| SystemTime::now().checked_sub(age));
+    // Collect the futures before streaming them, or the compiler cannot prove that they are `Send`.
     let ends: Vec<_> = plan(&seen, ENDED_MAX, ended_since)
         .into_iter()
         .map(|(container, action)| carry_out(runtime, container, action))

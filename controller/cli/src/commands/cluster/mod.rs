@@ -60,7 +60,7 @@ pub(crate) async fn run(
             let updated = client.resume_cluster().await?;
             let text =
                 if updated { "keys are granted and renewed again" } else { "the cluster is not stopped" };
-            out.result(&DrainResult { updated, remaining: None }, text)
+            print_update(updated, text, out)
         }
         ClusterCommand::FormatLevel { level: None, .. } => {
             let info = client.get_cluster().await?;
@@ -69,10 +69,7 @@ pub(crate) async fn run(
         ClusterCommand::FormatLevel { level: Some(level), force } => {
             let updated = client.raise_format_level_with(level, force).await?;
             let before = if updated { "now" } else { "already" };
-            out.result(
-                &DrainResult { updated, remaining: None },
-                &format!("the format level is {before} {level}"),
-            )
+            print_update(updated, &format!("the format level is {before} {level}"), out)
         }
         ClusterCommand::MaxTtl { max_ttl_ms } => {
             let updated = client.raise_max_ttl(max_ttl_ms).await?;
@@ -80,11 +77,21 @@ pub(crate) async fn run(
                 "the longest ttl is {}\nNote it down, since a restore may ask for it.",
                 duration(max_ttl_ms)
             );
-            out.result(&DrainResult { updated, remaining: None }, &text)
+            print_update(updated, &text, out)
         }
-        ClusterCommand::TransferLeader { to } => transfer::run(client, urls, to, out).await,
+        ClusterCommand::TransferLeader { to } => {
+            let updated = transfer::transfer(client, urls, to).await?;
+            let text =
+                if updated { "the leader has handed over" } else { "that member is already the leader" };
+            print_update(updated, text, out)
+        }
         ClusterCommand::Drill(args) => drill::run(client, urls, args, out).await,
     }
+}
+
+/// Prints `text` or, as JSON, whether the command has changed anything.
+fn print_update(updated: bool, text: &str, out: &Out) -> Result<(), CliError> {
+    out.result(&DrainResult { updated, remaining: None }, text)
 }
 
 fn format_levels(info: &ClusterInfo) -> String {
@@ -109,14 +116,10 @@ async fn init(
     for url in urls {
         match client.init_cluster_at(url.as_str(), init).await {
             Ok(formed) => {
-                let members: Vec<String> = formed
-                    .members
-                    .iter()
-                    .map(|member| format!("{} at {}", member.id, member.peer_addr))
-                    .collect();
-                let members = members.join(", ");
+                let members = formed.members.iter().map(|it| format!("{} at {}", it.id, it.peer_addr));
+                let members = Vec::from_iter(members).join(", ");
                 let id = &formed.cluster_id;
-                // Wait for the first leader. Until then, only this controller has the member list.
+                // Wait for the first election: until then, only the controller at `url` has the members.
                 if !elects_first_leader(client, url).await {
                     return Err(CliError::Failed(format!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -175,7 +178,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
         }
-        // A dev cluster may have fewer controllers than there are URLs. Ask its socket, which is open by now.
+        // Stop after a `holdfast dev` cluster's last controller: it may have fewer than `urls` lists.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -228,7 +231,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // The member can lead before its promotion completes, so repeat the request to learn its role.
+            // A leader may not be a full voter yet, so repeat `set_member`, which returns its role.
             Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };
@@ -249,7 +252,7 @@ pub(crate) async fn wait_for_vote(
 }
 
 async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Result<(), CliError> {
-    checksum.number().map_err(|error| CliError::Usage(error.to_string()))?;
+    checksum.number()?;
     let updated = client.accept_checksum(&checksum).await?;
     let Checksum { index, value } = &checksum;
     let text = if updated {
@@ -260,7 +263,7 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
     } else {
         format!("checksum {value} at index {index} was already accepted")
     };
-    out.result(&DrainResult { updated, remaining: None }, &text)
+    print_update(updated, &text, out)
 }
 
 #[cfg(test)]

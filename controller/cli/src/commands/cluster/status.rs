@@ -2,7 +2,7 @@
 //!
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
-use crate::common::format::{clean, count, or_dash, time, yes_no};
+use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
 use crate::common::{Cell, CliError, Out, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
@@ -147,8 +147,8 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     })
 }
 
-/// Returns true if `findings` explain why the leader's view could not be read. A restored controller at a
-/// member's URL can refuse that request although this cluster has a leader.
+/// Returns true if `findings` explain why asking the leader for the cluster's state failed: there is no
+/// leader, or a controller of another cluster, such as a restored one, has refused the request.
 fn explains_failed_read(findings: &[Finding]) -> bool {
     findings.iter().any(|finding| matches!(finding.known_kind(), Some(NoLeader | Superseded | OtherCluster)))
 }
@@ -186,16 +186,12 @@ fn without_verdict(view: &ClusterInfo) -> Vec<Finding> {
 fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
     let is_reached =
         |member: &&MemberInfo| member.answers == Some(true) || round_trip_ms(view, member.id).is_some();
-    view.members
-        .iter()
-        .filter(is_reached)
-        .map(|member| member.id)
-        .filter(|id| !views.contains_key(id))
-        .collect()
+    let reached = view.members.iter().filter(is_reached).map(|member| member.id);
+    reached.filter(|id| !views.contains_key(id)).collect()
 }
 
-/// Returns a problem of `member` that `findings` lacks: one that the member reports itself, or its being
-/// unreachable from here. Members in `hidden` are not reported as unreachable.
+/// Returns a problem of `member` that is not yet in `findings`: either the member reports one itself, or this
+/// program cannot reach it. Members in `hidden` are never reported as unreachable.
 fn unreported_problem(
     member: &MemberInfo,
     findings: &[Finding],
@@ -246,7 +242,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
     Err(error.into())
 }
 
-/// Queries each member to fill in its progress and URL in `view`, and takes the leader's round-trip times.
+/// Asks each member for its own state, and completes `view` with their progress, URLs and round-trip times.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
@@ -292,8 +288,8 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
     Responses { views, answering, is_indirect }
 }
 
-/// Returns false only if both ids are known and differ. A replica lacks the cluster id just after joining, or
-/// if it was killed just after the init.
+/// Returns false only if both views have a cluster id and the ids differ. A controller lacks the id just
+/// after joining, or if it was killed just after `cluster init`.
 fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
     one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
 }
@@ -325,20 +321,18 @@ fn shown(status: &Status) -> String {
     let notes: String = notes.map(|note| format!("\nnote: {}", clean(note))).collect();
     let measured_by = if view.members.len() > 1 { view.answered_by } else { None };
     let leader_id = if view.no_leader.is_none() { view.leader } else { None };
+    let leader = match (leader_id, leader_of(view).and_then(|leader| leader.url.as_deref())) {
+        (Some(id), Some(url)) => format!("{id} at {url}"),
+        (Some(id), None) => id.to_string(),
+        (None, _) => "none".to_owned(),
+    };
     let head = fields(&[
         ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
-        (
-            "leader",
-            match (leader_id, leader_of(view).and_then(|leader| leader.url.as_deref())) {
-                (Some(id), Some(url)) => format!("{id} at {url}"),
-                (Some(id), None) => id.to_string(),
-                (None, _) => "none".to_owned(),
-            },
-        ),
+        ("leader", leader),
         ("term", view.term.to_string()),
         ("cluster time", time(view.cluster_time)),
         ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
-        ("max ttl", view.max_ttl_ms.map(crate::common::format::duration).unwrap_or_default()),
+        ("max ttl", view.max_ttl_ms.map(duration).unwrap_or_default()),
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
         ("replicas", agreement(&view.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),

@@ -4,10 +4,9 @@ use super::args::{RestoreArgs, SaveArg};
 use super::import::{self, SaveOrigin};
 use super::source;
 use super::store::{self, Access};
-use crate::common::format::{clean, key, time};
+use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, progress};
-use holdfast_api::ApiErrorKind;
+use crate::common::{CliError, Out, if_found, progress};
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save, SaveKind};
 use holdfast_client::Client;
@@ -34,23 +33,18 @@ impl BackupRestore {
         let url = backup.url();
         let from = backup.key(&of.namespace, &of.name);
         let kept = progress::until("reading the backup", Backup::open(&backup)).await?.saves(&from).await?;
-        let at_ms = args.at.as_deref().map(|at| AlarmTime::at(at).resolve(0)).transpose();
-        let at_ms = at_ms.map_err(|error| CliError::Usage(error.to_string()))?;
+        let at_ms = args.at.as_deref().map(|at| AlarmTime::at(at).resolve(0)).transpose()?;
         let save = choose(&kept, args.save.as_ref(), at_ms).map_err(|why| {
-            let named = key(&of.namespace, &of.name);
             let advice = if kept.saves.is_empty() && kept.unreadable.is_none() {
                 "check the name and --namespace".to_owned()
             } else {
                 format!("`holdfast files generations {url} KEY` lists its saves")
             };
-            CliError::Failed(format!("cannot restore {named}: {why}; {advice}"))
+            CliError::Failed(format!("cannot restore {of}: {why}; {advice}"))
         })?;
-        let recorded = match client.files(&of.name, &of.namespace).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
-            info => Some(info?),
-        };
+        let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
-        // A deleted key may restart in another store, so ignore its recorded store if no drone uses that one.
+        // Ignore a deleted key's recorded store if no drone uses it, since the key can start in another.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {
@@ -78,7 +72,7 @@ impl BackupRestore {
             import::replace_files(client, &self.to, &request, archive, Some(origin), out)
         );
         match exported {
-            // A disk error here is the broken pipe of a failed import, so report the import's error.
+            // Report the import's result: `Disk` only means that a failed import has closed the pipe.
             Ok(()) | Err(FilesError::Disk(_)) => Ok(imported?.0),
             Err(error) => Err(CliError::Failed(format!(
                 "nothing was restored, because the save {} cannot be read from the backup: {}",

@@ -18,7 +18,9 @@ mod verify;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::saves;
-use crate::common::{CliError, Clock, KeyArgs, Out, confirm, interrupt, listing, progress};
+use crate::common::{
+    CliError, Clock, KeyArgs, Out, confirm, if_found, if_readable, interrupt, listing, progress,
+};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
 use futures::StreamExt;
@@ -108,15 +110,12 @@ pub(crate) async fn run(
 
 async fn history(client: &Client, of: &KeyArgs) -> Result<(Vec<Save>, Option<FilesInfo>), CliError> {
     let saves = progress::until("reading", client.files_history(&of.name, &of.namespace)).await?;
-    match client.files(&of.name, &of.namespace).await {
-        // After a take-over, the store may have saves of a key that the cluster has no record of.
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok((saves, None)),
-        info => Ok((saves, Some(info?))),
-    }
+    // After a take-over, the store may have saves of a key that the cluster has no record of.
+    Ok((saves, if_found(client.files(&of.name, &of.namespace).await)?))
 }
 
-/// Reduces a `NoDroneAvailable` error to its message. The client also reports `FilesUnavailable` as that
-/// kind, but the kind's name and advice make sense only for `holdfast connect`.
+/// Reduces a `NoDroneAvailable` error to its message, since its usual advice suits only `holdfast connect`.
+/// The client also maps the API's `FilesUnavailable` to that error kind.
 pub(crate) fn plain(error: CliError) -> CliError {
     match error {
         CliError::Client(ClientError::Refused(refusal, _))
@@ -171,19 +170,18 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A new backend cancelled the save. Request another, as polling cannot show when it has saved.
+            // A new backend cancelled the save. Ask again: polling does not show when a running key is saved.
             info = ask().await?;
         }
     }
     drop(spinner);
-    let named = key(&of.namespace, &of.name);
     let why = match info.state {
         FilesState::Saved | FilesState::Deleted => return report(&info, &word(&info.state), out),
         FilesState::Running => return report(&info, "saved, and its backend keeps running", out),
         FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
         _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
     };
-    Err(CliError::Failed(format!("the files of {named} are not saved: {why}")))
+    Err(CliError::Failed(format!("the files of {of} are not saved: {why}")))
 }
 
 async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
@@ -229,7 +227,7 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
         let risk = format!(
             "The next backend of {} starts with an empty directory, and all its saves are removed from the store. \
              `holdfast files export` makes a copy first.",
-            key(&request.namespace, &request.name)
+            args.key
         );
         confirm(&risk, "Delete the files?", "to delete the files", out)?;
     }
@@ -269,21 +267,14 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
-    match info {
-        // A token that is restricted to templates may restore, although it may not read the state.
-        Err(error) if matches!(error.kind(), Some(ApiErrorKind::NotFound | ApiErrorKind::Forbidden)) => {
-            Ok(None)
-        }
-        info => Ok(text::unsaved_changes(&info?)),
-    }
+    // Tolerate `Forbidden`: a token limited to templates may restore files, but not read their state.
+    Ok(if_readable(info)?.and_then(|info| text::unsaved_changes(&info)))
 }
 
 /// Returns true if the key's backend was asked to terminate, or is gone.
 async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
-    let backend = match client.get_key(&of.name, &of.namespace).await {
-        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
-        held => client.get_backend(&held?.backend).await?,
-    };
+    let Some(held) = if_found(client.get_key(&of.name, &of.namespace).await)? else { return Ok(true) };
+    let backend = client.get_backend(&held.backend).await?;
     Ok(backend.is_none_or(|it| it.termination_kind.is_some() || it.status >= BackendStatus::Terminating))
 }
 

@@ -5,11 +5,10 @@ use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
 use crate::common::{CliError, Out, confirm, progress};
 use crate::machine::args::{DirArgs, domain};
-use crate::machine::checks::failure;
+use crate::machine::checks::{failure, refused, verdict};
 use crate::machine::layout::{AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_ENV, Layout, PROXY_CA, STORE_CA};
 use crate::machine::record::Machine;
 use crate::machine::services::has_systemd;
-use crate::machine::settings_files::variables;
 use crate::machine::shared::write_authority;
 use crate::machine::store::{CREDENTIALS, StoreAccess, StoreProbe, merged};
 use clap::Subcommand;
@@ -194,7 +193,7 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Revoke all join tokens: a stolen one that names the old CA still works with a modified client.
+            // Revoke all join tokens: a modified client could still use a stolen one from the old CA.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=
@@ -214,9 +213,7 @@ impl<'a> Change<'a> {
         let missing = CREDENTIALS.iter().filter(|name| !given.variables.contains_key(**name));
         let mut problems: Vec<_> = missing.map(|name| format!("{name} is not set")).collect();
         problems.extend(given.expiry_problem("a store"));
-        if !problems.is_empty() {
-            return Err(failure(&problems));
-        }
+        verdict(&problems)?;
         given.variables.retain(|name, _| CREDENTIALS.contains(&name.as_str()));
 
         let mut next = self.authority.clone();
@@ -246,14 +243,14 @@ impl<'a> Change<'a> {
 
         let (own_settings, own_ca) = if backup { (BACKUP_ENV, BACKUP_CA) } else { (DRONE_ENV, STORE_CA) };
         let own = StoreAccess {
-            variables: variables(&self.layout.read(own_settings)?.unwrap_or_default()),
+            variables: self.layout.read_variables(own_settings)?,
             ca: self.layout.read(own_ca)?,
         };
         let tried = StoreAccess { variables: shared.clone(), ca: ca.clone() }
             .at(&own)
             .try_store(&url, StoreProbe::Write)
             .await;
-        tried.map_err(|why| failure(&[format!("{url} cannot be used with these credentials: {why}")]))?;
+        tried.map_err(|why| refused(format!("{url} cannot be used with these credentials: {why}")))?;
         self.publish(next).await?;
         if !backup {
             self.ask_for_reloads();
@@ -264,7 +261,7 @@ impl<'a> Change<'a> {
         ))
     }
 
-    /// Tells the operator to reload the drones, unless systemd lets the machines do that themselves.
+    /// Tells the operator to reload the drones by hand, unless systemd is there to reload them.
     pub(super) fn ask_for_reloads(&self) {
         if !has_systemd(&self.layout) {
             self.out.note(

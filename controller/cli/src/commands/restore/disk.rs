@@ -1,10 +1,9 @@
-//! Refuses a restore while the disk with this machine's file replica is not mounted. The new controller
-//! cannot check this, because the recorded mount point is set aside with the old controller's data.
+//! Refuses a restore while the disk with this machine's replica of the built-in store is not mounted. The new
+//! controller cannot check this: the mount point is recorded in the old controller's data directory.
 
 use crate::common::CliError;
-use crate::machine::checks::failure;
+use crate::machine::checks::verdict;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLER_ENV, Layout};
-use crate::machine::settings_files::variables;
 use holdfast_files::COPY_MARKER;
 use serde::Deserialize;
 use std::os::unix::fs::MetadataExt;
@@ -17,10 +16,10 @@ struct RecordedMount {
 }
 
 pub(super) fn check_mounted(layout: &Layout) -> Result<(), CliError> {
-    let settings = variables(&layout.read(CONTROLLER_ENV)?.unwrap_or_default());
+    let settings = layout.read_variables(CONTROLLER_ENV)?;
     let Some(files_dir) = settings.get("HOLDFAST_FILES_DIR") else { return Ok(()) };
-    refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir))
-        .map_or(Ok(()), |why| Err(failure(&[why])))
+    let problem = refusal(&layout.data.join(CONTROLLER_DATA), Path::new(files_dir));
+    verdict(problem.as_slice())
 }
 
 fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
@@ -30,7 +29,8 @@ fn refusal(data_dir: &Path, files_dir: &Path) -> Option<String> {
     let device = |path: &Path| path.metadata().ok().map(|about| about.dev());
     let above = device(mount_point.parent()?);
     let is_mounted = device(&mount_point).is_some_and(|own| Some(own) != above);
-    // Compare directory ids, since an older files directory may be hidden under the mount point.
+    // The replica has moved if it is outside the mount point, or is the recorded directory by its id. A
+    // directory's mere presence proves nothing, since the mount may have hidden an older one.
     let has_moved = !files_dir.starts_with(&mount_point) || directory_id(files_dir) == Some(directory);
     let consent = files_dir.join("NEW");
     (!is_mounted && !has_moved && !consent.exists()).then(|| {

@@ -8,6 +8,7 @@ pub(crate) mod fetch;
 mod retention;
 
 use crate::common::format::{clean, duration, time};
+use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::{CliError, Out, ask_value, confirm, fields, interrupt, progress, sibling_program};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
@@ -34,8 +35,8 @@ use tempfile::NamedTempFile;
 const READ_BYTES: usize = 1 << 20;
 const STANDARD_STREAM: &str = "-";
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Advice to take over the file stores, printed after a restore unless `holdfast-controller` has printed it.
-/// That program omits it if the backup predates the cluster's first use of a store.
+/// Advice to run `files take-over`, printed after a restore if `holdfast-controller` did not print it. That
+/// program omits the advice if the backup predates the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -108,8 +109,9 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     pub(crate) above_token: Option<u64>,
-    /// The old cluster's longest ttl at its end; no key is acquired for this long after startup. A
-    /// controller's machine that has joined knows the value; elsewhere the command asks
+    /// How long the new cluster grants no key after its start, so that the old cluster's holders end first.
+    /// Give the old cluster's last --max-ttl; by default the value recorded on a controller's machine that
+    /// `holdfast init` or `holdfast join` set up, or else the command asks
     #[arg(long, value_name = "DURATION")]
     pub(crate) quarantine: Option<String>,
     /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
@@ -218,11 +220,7 @@ fn saved(target: impl Display, summary: &Summary) -> String {
 /// Saves a verified backup atomically. Deletes old backups only once the new one is durable.
 async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
     let is_rotated = keep.is_some() || target.is_dir();
-    let dir = match target.parent() {
-        _ if is_rotated => target,
-        Some(dir) if dir != Path::new("") => dir,
-        _ => Path::new("."),
-    };
+    let dir = if is_rotated { target } else { parent_dir(target) };
     // Refuse devices, pipes and links such as `/dev/stdout`, which the rename would replace.
     let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
     if !is_rotated && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
@@ -233,16 +231,14 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
     }
     let interrupted = interrupt::catch()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
-    let mut partial =
-        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let mut partial = partial_file(dir).map_err(failed)?;
     let summary = tokio::select! {
         summary = download(client, &mut partial, failed) => summary?,
         () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
     };
     let name = retention::name(&summary.cluster_id, summary.made_at);
     let file = if is_rotated { dir.join(&name) } else { target.to_owned() };
-    partial.persist(&file).map_err(|error| failed(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    persist(partial, &file).map_err(failed)?;
     if is_rotated {
         let deleted = retention::prune(dir, &name, keep).map_err(|error| {
             CliError::io(format!("{} is saved; deleting older ones", file.display()), error)
@@ -252,7 +248,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         }
     }
     let text = saved(file.display(), &summary);
-    out.result(&json!({ "file": file, "backup": summary }), &text)
+    out.result(&json!({ "file": file.to_string_lossy(), "backup": summary }), &text)
 }
 
 /// Saves a verified backup in a private file, which is removed when it is dropped.
@@ -365,11 +361,11 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // A directory as the source must be of format 0, whose ttl was fixed, so `--quarantine` is not needed.
+    // Skip `--quarantine` when restoring a data directory: that must be of format 0, whose ttl was fixed.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }
-    let printed = make_data_dir(args, out.json.then_some("--json").as_slice(), out).await?;
+    let printed = make_data_dir(args, out).await?;
     out.bytes(&printed)?;
     if String::from_utf8_lossy(&printed).contains("holdfast files take-over") {
         return Ok(());
@@ -381,8 +377,8 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     out.text(TAKE_OVER_STEP)
 }
 
-/// Runs `holdfast-controller restore` with the additional `flags`, and returns its standard output.
-pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) -> Result<Vec<u8>, CliError> {
+/// Runs `holdfast-controller restore`, and returns its standard output, which is JSON with `--json`.
+pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
@@ -417,18 +413,12 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, flags: &[&str], out: &Out) 
     if let Some(file) = &args.bootstrap_token_file {
         command.arg("--bootstrap-token-file").arg(file);
     }
-    if args.keep_admin_tokens {
-        command.arg("--keep-admin-tokens");
-    }
-    command.args(flags);
+    command.args(args.keep_admin_tokens.then_some("--keep-admin-tokens"));
+    command.args(out.json.then_some("--json"));
     end_with_parent(&mut command);
     command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
-    let bar = progress::spinner("restoring");
-    let output = command
-        .output()
-        .await
-        .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
-    drop(bar);
+    let output = progress::until("restoring", async { command.output().await }).await;
+    let output = output.map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
     if output.status.success() {
         return Ok(output.stdout);
     }

@@ -22,12 +22,12 @@ const SWITCH: &str = "holdfast-switch";
 /// The action that a request to a key's origin asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Forward the request from any origin. Its token is in the query or a header, so it is not a cookie that
-    /// the browser added by itself.
+    /// Forward the request, whose token is in the query or a header. Any origin may send it, since a browser
+    /// never adds such a token by itself, as it does a cookie.
     Bearer,
     /// Forward the request, whose token is in the login cookie.
     Cookie,
-    /// Serve a page that repeats a navigation, since a service worker has hidden which page caused it.
+    /// Serve a page that repeats the navigation, because a service worker relayed it and hid its initiator.
     Resume,
     /// Handle a CORS preflight that has the token in its query.
     Preflight,
@@ -74,6 +74,7 @@ impl Access {
         let origin = origin(host, is_tls);
         let cookie = cookie::read(&parts.headers, cookie::TOKEN);
         let (action, token) = decide(parts, &origin, cookie)?;
+        let is_token = |text: &str| request::is_base64url(text.as_bytes(), TOKEN_BYTES_MAX);
         if token.is_some_and(|token| !is_token(token)) {
             return Err(ProxyError::Unknown);
         }
@@ -167,11 +168,6 @@ fn decide<'a>(
         },
     };
     Ok((action, Some(token)))
-}
-
-fn is_token(text: &str) -> bool {
-    (1..=TOKEN_BYTES_MAX).contains(&text.len())
-        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
 }
 
 /// Returns the origin as a browser writes it. It is `http` only under `localhost`, since elsewhere TLS may

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const KEYS_AT_ONCE: usize = 8;
 const DEFAULT_KEEP_MS: u64 = 7 * DAY_MS;
-/// Each key's saves are read and verified once in this period: a week, less a day for late runs.
+/// How often each key's saves are read and verified. The goal is weekly, with a day to spare for late runs.
 const READ_PERIOD_MS: u64 = 6 * DAY_MS;
 const UNREAD_MS_MAX: u64 = 7 * DAY_MS;
 /// After this long, a backup run starts verifying no further key, because other runs may be waiting.
@@ -54,7 +54,7 @@ pub struct BackupReport {
     pub notices: Vec<String>,
 }
 
-/// The result of checking a key's manifests against its listing.
+/// A key's size, incomplete saves and garbage, found by comparing its manifests with its stored objects.
 #[derive(Default)]
 struct KeySurvey {
     bytes: u64,
@@ -92,7 +92,7 @@ impl<'a> BackupRun<'a> {
         self.keep_ms
     }
 
-    /// Backs up a key's latest save and checkpoints. Returns the bytes, or `None` if nothing changed.
+    /// Backs up a key's latest save and checkpoints. Returns the bytes copied, or `None` if no save is new.
     pub async fn copy(
         &self,
         key: &KeyStore,
@@ -100,7 +100,7 @@ impl<'a> BackupRun<'a> {
         checkpoints: &BTreeMap<String, Save>,
     ) -> Result<Option<u64>> {
         let mut kept = self.backup.recorded(key);
-        let has_head = |kept: &KeptSaves| kept.head().is_some_and(|it| it.save.id == head.id);
+        let has_head = |kept: &KeptSaves| kept.head_id() == Some(head.id);
         let set_aside = |kept: &KeptSaves| kept.saves.iter().filter(|it| it.is_set_aside()).count();
         let set_aside_before = set_aside(&kept);
         let mut copied = None;
@@ -239,7 +239,7 @@ impl<'a> BackupRun<'a> {
         let source = self.source.store.key(namespace, name);
         let read = key.read_saves(kept.saves.iter().map(|it| it.save.id).collect(), Some(&source)).await?;
         self.report.lock().repaired_objects += read.repaired_objects;
-        let head = kept.head().map(|head| head.save.id);
+        let head = kept.head_id();
         for it in kept.saves.iter_mut().rev() {
             let id = it.save.id;
             let was_whole = it.damage.is_none();
@@ -265,6 +265,7 @@ impl<'a> BackupRun<'a> {
         let store = &self.backup.store;
         let index = self.backup.index.get_mut();
         let checked_ms = std::mem::replace(&mut index.controllers_checked_ms, self.now.clock_ms);
+        let problems = &mut self.report.get_mut().problems;
         let mut damaged = Vec::new();
         if self.settings.reads_all {
             let mut others = store.controller_backups().await?;
@@ -272,10 +273,7 @@ impl<'a> BackupRun<'a> {
             for number in others {
                 if let Err(why) = finding(store.get_controller_backup(number, std::io::sink()).await)? {
                     damaged.push(number);
-                    self.report
-                        .get_mut()
-                        .problems
-                        .push(format!("a backup of the controllers is lost: {why}"));
+                    problems.push(format!("a backup of the controllers is lost: {why}"));
                 }
             }
         }
@@ -291,10 +289,7 @@ impl<'a> BackupRun<'a> {
                 generation.controllers = None;
                 damaged.push(number);
                 let number = generation.number;
-                self.report
-                    .get_mut()
-                    .problems
-                    .push(format!("generation {number} has lost its backup of the controllers: {why}"));
+                problems.push(format!("generation {number} has lost its backup of the controllers: {why}"));
             }
         }
         Ok(damaged)
@@ -368,7 +363,7 @@ async fn survey(key: &KeyStore, kept: &KeptSaves, listing: &[(ObjectName, u64)])
         let manifest = finding(key.manifest(save.id).await)?.ok();
         match &manifest {
             Some(manifest) => manifest.objects().for_each(|name| _ = survey.garbage.remove(&name)),
-            // The damaged manifest may still be repaired, and can refer to any object up to its own save.
+            // Keep all objects up to this save: its damaged manifest may be repaired, and need any of them.
             None => survey.garbage.retain(|name| name.save > save.id),
         }
         if manifest.is_none_or(|manifest| key.check_listed(&manifest, listing).is_err()) {

@@ -12,7 +12,7 @@ use crate::transfer::disk::remove_tree;
 use crate::transfer::history::{marked_deletion, saves_in};
 use holdfast_types::files::SaveId;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
 const INDEX_COPIES: [u8; 2] = [1, 2];
@@ -126,7 +126,7 @@ impl Backup {
                 (Ok(manifest), _) => kept.advance(manifest.save, &manifest.earlier, hold, now),
                 (Err(_), Some(deletion)) => kept.advance(deletion, &[], hold, now),
                 (Err(why), None) if known.is_none() => kept.unreadable = Some((id, why)),
-                // Not a complete save: an unfinished backup run copied this manifest only for its chunks.
+                // Skip this incomplete save: an unfinished backup run copied its manifest only for its data.
                 (Err(_), None) => {}
             }
         }
@@ -171,14 +171,13 @@ impl Backup {
     pub async fn verify_rest(&self, keys: &[KeyStore]) -> Result<Vec<String>> {
         let mut problems = Vec::from_iter(self.index_damage.clone());
         let generations = self.generations();
-        let mut numbers = self.store.controller_backups().await?;
+        let mut numbers = BTreeSet::from_iter(self.store.controller_backups().await?);
         numbers.extend(generations.iter().filter_map(|generation| generation.controllers));
-        numbers.sort_unstable();
-        numbers.dedup();
         for number in numbers {
             problems.extend(finding(self.store.get_controller_backup(number, std::io::sink()).await)?.err());
         }
-        // Report unknown folders only if the backup has no index. Otherwise an interrupted run left them.
+        // Report unknown key folders only if the backup has no index. With an index, they are just leftovers
+        // of an interrupted run.
         if generations.is_empty()
             && let Some(bucket) = &self.store.bucket
         {

@@ -3,6 +3,7 @@
 
 use super::dirs::{Dirs, Lookup};
 use super::mirror::{Id, Name};
+use super::refresh::Pace;
 use super::stamp::Stamp;
 use super::{ReadMode, Task, Tracker};
 use crate::capture::cut::Cutter;
@@ -38,11 +39,21 @@ impl Tracker {
                 None => Ok(None),
             }),
         };
-        Some(
-            next.ok()
-                .flatten()
-                .map_or(AuditCursor { id: id + 1, position: 0 }, |position| AuditCursor { id, position }),
-        )
+        Some(match next {
+            Ok(Some(position)) => AuditCursor { id, position },
+            Ok(None) | Err(_) => AuditCursor { id: id + 1, position: 0 },
+        })
+    }
+
+    /// Audits every inode without reading any file.
+    pub fn audit_metadata(&mut self, pace: Pace<'_>) -> Result<()> {
+        let mut dirs = Dirs::new(&self.dir)?;
+        let mut cursor = Some(AuditCursor::default());
+        while let Some(at) = cursor {
+            pace()?;
+            cursor = self.audit(&mut dirs, at, None);
+        }
+        Ok(())
     }
 
     fn count_missed(&self, id: Id) {
@@ -60,7 +71,8 @@ impl Tracker {
         Ok(())
     }
 
-    /// Counts a metadata change as missed if inotify has not reported it and can no longer do so.
+    /// Compares an inode's metadata with the recorded one. A difference counts as a missed change if it is
+    /// too old for its inotify event to be still on the way.
     fn compare_stamp(&mut self, id: Id, stamp: Stamp) {
         if stamp != self.mirror[id].stamp {
             self.drain();

@@ -87,8 +87,8 @@ pub(crate) struct Changes {
     pub doubtful: BTreeSet<Id>,
     /// The files read by a capture that is not saved yet.
     pub captured: BTreeSet<Id>,
-    /// The save that the mirror's saved ids refer to. It has the content of every file that is not `unread`,
-    /// `doubtful` or `captured`.
+    /// The save that the inodes' `saved_id`s refer to. It has the current content of every file that is not
+    /// in `unread`, `doubtful` or `captured`.
     pub base: Option<SaveId>,
     pub next_saved_id: SavedId,
 }
@@ -100,6 +100,7 @@ impl Changes {
     }
 }
 
+#[derive(Default)]
 pub(crate) struct Tracker {
     dir: PathBuf,
     exclude: Exclude,
@@ -112,7 +113,7 @@ pub(crate) struct Tracker {
     pub changes: Changes,
     /// When the directory last equalled the save that the first scan compares it with, if that is known.
     baseline: Option<Baseline>,
-    /// True until the first scan is complete. Meanwhile, inodes older than `baseline` are not changes.
+    /// True until the first scan is complete. That scan treats inodes older than `baseline` as unchanged.
     is_first_scan: bool,
     watches: Option<Watches>,
     candidates: BTreeSet<Id>,
@@ -136,31 +137,7 @@ pub(crate) struct Tracker {
 
 impl Tracker {
     pub fn new(dir: &Path, exclude: Exclude, pool: Option<WatchPool>) -> Self {
-        Self {
-            dir: dir.to_owned(),
-            exclude,
-            pool,
-            has_trusted_times: false,
-            has_fine_times: None,
-            direct_writes: DirectWrites::default(),
-            mirror: Mirror::new(),
-            changes: Changes::default(),
-            baseline: None,
-            is_first_scan: false,
-            watches: None,
-            candidates: [ROOT].into(),
-            tasks: BTreeSet::new(),
-            later: BTreeSet::new(),
-            renamed_in: BTreeSet::new(),
-            relinks: 0,
-            moves: 0,
-            operations: 0,
-            purpose: Purpose::Update,
-            has_many_candidates: false,
-            has_overflowed: false,
-            is_refused: false,
-            shortage: None,
-        }
+        Self { dir: dir.to_owned(), exclude, pool, candidates: [ROOT].into(), ..Self::default() }
     }
 
     pub fn restart(&mut self) {
@@ -233,7 +210,7 @@ impl Tracker {
         self.changes.dirty.insert(id);
         match stamp.node.kind {
             Kind::File => self.mark_unread(id),
-            // Ignore a directory's mtime except in the first scan, where only it reveals a deletion.
+            // Ignore a directory's mtime, except in the first scan, which has no other sign of a deletion.
             Kind::Directory if !self.is_first_scan => {
                 self.changes.needs_save |= known.node.without_time() != stamp.node.without_time();
             }

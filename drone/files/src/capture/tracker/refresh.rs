@@ -17,11 +17,12 @@ use std::os::fd::{AsFd, BorrowedFd};
 /// A callback that runs before each task. An error interrupts the refresh.
 pub(crate) type Pace<'a> = &'a mut dyn FnMut() -> Result<()>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Detect whether anything has changed, and stop at the first change.
     Scan,
     /// Find all changes.
+    #[default]
     Update,
     /// Find all changes, while the processes that write the files are paused or gone.
     Stop,
@@ -42,7 +43,7 @@ impl Tracker {
         self.tasks.append(&mut self.later);
         self.run_tasks(&mut dirs, pace)?;
         if self.mirror.first_orphan().is_some() && !self.has_answer() {
-            // An inode has lost its name. If it was renamed, its new name may have arrived by now.
+            // Read the inotify events again: an inode that has lost its last name may just have been renamed.
             self.drain();
             self.tasks.append(&mut self.later);
             self.run_tasks(&mut dirs, pace)?;

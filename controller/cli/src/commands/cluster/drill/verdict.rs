@@ -139,10 +139,8 @@ fn writes(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
     };
     let limit = exact_duration(criteria.pause_ms_max);
     let writes = count(evidence.counts.writes, "write");
-    (
-        grade,
-        format!("the longest pause in {writes} was {}ms; the limit is {limit}", evidence.longest_pause_ms),
-    )
+    let pause_ms = evidence.longest_pause_ms;
+    (grade, format!("the longest pause in {writes} was {pause_ms}ms; the limit is {limit}"))
 }
 
 fn leases(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) {
@@ -189,7 +187,7 @@ fn observed_losses(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) 
         _ if !evidence.is_watch_complete => {
             (Inconclusive, "the drill kept its locks, but did not watch the other keys to the end".to_owned())
         }
-        // Another program's key expired. Handovers are brief, so its holder probably quit before the drill.
+        // Pass despite the other key's expiry: handovers are brief, so its holder probably quit earlier.
         Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
         None if evidence.counts.keys_of_lost_machines > 0 => {
             let keys = count(evidence.counts.keys_of_lost_machines, "key");

@@ -1,4 +1,4 @@
-//! Copies saves that the built-in store lacks from a backup. The take-over then finds them by listing.
+//! Fills the built-in store with the saves that only a backup has, so that a take-over finds them there.
 
 use super::branch::{self, BranchChoice};
 use super::is_complete;
@@ -65,7 +65,7 @@ pub(crate) async fn fill(
     // rerun would mistake that cluster for an ancestor of this one.
     (|| copy_claims(taken, built_in)).retry(every(OPENING_POLL, OPENING_TIMEOUT)).await?;
     let from = BackupBranch { store: backup, index: &index, sources, taken };
-    let (filled, failures) = each_key(&keys, |key| copy_key(key, &from, built_in)).await;
+    let (filled, failures) = each_key("copying", &keys, |key| copy_key(key, &from, built_in)).await;
     failures.check("cannot copy", "The store is not taken over. Run this command again.")?;
     let copied = filled.iter().filter(|(_, it)| it.copied.is_some()).count();
     out.note(&format!("copied {} from {url}", count(copied as u64, "key")));

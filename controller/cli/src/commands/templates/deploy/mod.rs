@@ -1,13 +1,12 @@
 //! `holdfast templates deploy` and `rollback`.
 //!
-//! The cluster judges the new version's trial on one key, and the remaining restarts follow from the versions
-//! that backends run. Both commands can therefore be interrupted, and `deploy` resumes either.
+//! Both commands can be interrupted, and `deploy` resumes either, because they keep no state: the cluster
+//! judges the trial of a new version on one key, and each backend's version shows if it needs a restart.
 
 mod files;
 mod trial;
 
-use super::code::{CODE_FIELD, CodeArgs};
-use super::file::TemplateFile;
+use super::code::{CODE_FIELD, VersionArgs};
 use super::{prefetch, risks};
 use crate::commands::files::store::Access;
 use crate::common::format::named;
@@ -24,31 +23,29 @@ use holdfast_api::templates::TemplateConfig;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_client::Client;
 use serde_json::{Map, Value, json};
-use std::path::PathBuf;
+use trial::TrialOutcome;
 
 const LEFT_RUNNING: &str = "running backends keep their version until they end";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeployArgs {
-    /// Name of the template
-    name: String,
-    /// The template as TOML or JSON, such as `holdfast templates new` prints; - for standard input
-    file: PathBuf,
     #[command(flatten)]
-    code: CodeArgs,
+    version: VersionArgs,
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]
     force: bool,
-    /// Terminate no backend but that of --try-key: each keeps its version until it ends, as by its idle limit
+    /// Restart only the backend of --try-key; the others keep their version until they end, for example at
+    /// their idle limit
     #[arg(long)]
     when_idle: bool,
-    /// Try the version on this key if it is healthy or no other is; by default on a running key, or at the next start
+    /// Key on which to try the version; another healthy key is preferred if this one is not healthy. By
+    /// default a running key, or else the next key that starts
     #[arg(long, value_name = "KEY")]
     try_key: Option<String>,
     /// Namespace of --try-key
     #[arg(long, default_value = "", hide_default_value = true, requires = "try_key")]
     namespace: String,
-    /// Do not ask before storing `namespaces` that take a host name offline
+    /// Do not ask, even if the new `namespaces` would take a host name offline
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -79,13 +76,9 @@ pub(crate) async fn run(
     args: DeployArgs,
     out: &Out,
 ) -> Result<(), CliError> {
-    let DeployArgs { name, file, code, force, when_idle, try_key, namespace, yes, timeout } = args;
-    let file = TemplateFile::read(&file)?;
-    let mut written = file.fields();
-    if !yes {
-        risks::confirm_version(client, &name, &written, out).await?;
-    }
-    code.upload_into(&mut written, client, access, &name, out).await.map_err(|error| file.explain(error))?;
+    let DeployArgs { version, force, when_idle, try_key, namespace, yes, timeout } = args;
+    let (file, written) = version.prepare(client, access, yes, out).await?;
+    let name = version.name;
     let checked = client.check_template(&name, &written).await.map_err(|error| file.explain(error))?;
     file.warn(&checked.warnings, out);
     let config = checked.spawn_config;
@@ -124,7 +117,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // Test a template's only version again, or repeating a failed first deploy would pass as "unchanged".
+        // If the template has only one version, test it again, so that a failed first deploy fails again.
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -135,23 +128,22 @@ pub(crate) async fn run(
     }
     let config = with_written_probe(with_explicit_code(config, &history), &written);
     let mut files = None;
-    let deployed = match trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files)
-        .await
-    {
+    let tried = trial::run(&restarter, &history, config, pending, try_key, when_idle, &mut files).await;
+    let deployed = match tried {
         Err(CliError::Failed(text)) => Err(CliError::Failed(text + &restarter.pinned_report().await)),
         Err(error) => Err(error),
-        Ok(trial::TrialOutcome::Released) if when_idle => {
+        Ok(TrialOutcome::Released) if when_idle => {
             report(client.template(&name).await?.version, "released", &format!("released; {LEFT_RUNNING}"))
         }
-        Ok(trial::TrialOutcome::Later(version)) if when_idle => {
+        Ok(TrialOutcome::Later(version)) if when_idle => {
             let text =
                 format!("on trial: the next start tries it, and releases it if it works; {LEFT_RUNNING}");
             report(version, "on_trial", &text)
         }
-        Ok(trial::TrialOutcome::Released) => {
+        Ok(TrialOutcome::Released) => {
             spread(&restarter, Change::Released { previous: history.current }).await
         }
-        Ok(trial::TrialOutcome::Later(version)) => {
+        Ok(TrialOutcome::Later(version)) => {
             let text =
                 "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
             report(version, "on_trial", text)
@@ -160,7 +152,7 @@ pub(crate) async fn run(
     let Err(error) = deployed else { return Ok(()) };
     // Give no advice on the trial key's files if the tried version became current.
     let current = client.template(&name).await.map(|it| it.version).ok();
-    files.take_if(|files| Some(files.version()) == current);
+    files.take_if(|files| Some(files.version) == current);
     Err(with_advice(&restarter, error, files).await)
 }
 
@@ -255,7 +247,7 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         }
         prefetch::run(client, &args.name, history.spawn_config(target), args.timeout.timeout_ms, out).await?;
     }
-    // Giving a cause marks this version as failed, so that a second rollback does not return to it.
+    // Give a cause, which marks the current version as failed, so that a second rollback skips it.
     let mut request =
         RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
     request.to = args.to;
@@ -282,7 +274,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let history = client.template_versions(name).await?;
     let version = history.current;
     let config = history.spawn_config(version);
-    // `proven` is a lower bound on the number of keys that count as working with this version.
+    // `proven` is how many keys are assumed to work with this version, even if none is seen running it.
     let (state, previous, proven) = match change {
         Change::Unchanged => ("unchanged", None, 0),
         Change::Released { previous } => ("released", Some(previous), 1),
@@ -308,7 +300,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let watch_ms = if is_rollback { 0 } else { watch_ms(config.spawn.live.as_ref()) };
     let watching = if config.has_own_data() { WatchMode::BeforeNext } else { WatchMode::Meanwhile };
     let mut rollout = restarter.restart_all(outdated, working, watch_ms, watching).await?;
-    // Keys that were already failing are not blamed on a version, but a rollback must fix at least one.
+    // Fail if a healthy key broke, or if this is a rollback and none of the restarted keys works.
     let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
     let has_failed = rollout.blamed > 0 || !rollout.pinned.is_empty() || (is_rollback && none_works);
     let now = restarter.keys(&history, Some(version)).await?;
