@@ -23,8 +23,8 @@ impl Accounts {
         self.transport.get_or_init(CaTransport::new).clone()
     }
 
-    /// Opens the stored account. First registers a new one if there is none, or if the stored one has the
-    /// thumbprint in `gone`, which the CA has stopped accepting.
+    /// Opens the stored ACME account. Registers a new one first if none is stored, or if the stored account
+    /// is the one that the CA no longer accepts, whose thumbprint is `gone`.
     pub async fn open(
         &self,
         app: &App,

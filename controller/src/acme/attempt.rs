@@ -99,8 +99,8 @@ impl<'a> OrderAttempt<'a> {
         Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
     }
 
-    /// Runs the DNS precheck, and returns any address of the name at which no proxy responds. If there is one
-    /// and the hourly limit allows only one more failed order, fails instead, to avoid wasting that order.
+    /// Checks the name's DNS, and returns an address of it at which no proxy responds, if any. Such an
+    /// address is an error if only one more order may fail this hour, so that this last order is not wasted.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
         let failed = self.failed_orders;
@@ -208,7 +208,7 @@ fn dead(name: &str, address: IpAddr) -> String {
     )
 }
 
-/// Returns the host of connect URLs under the domain of `wildcard`, even a former one, if `names` has it.
+/// Returns the connect URLs' host for the domain in `wildcard` (`*.DOMAIN`), if that host is in `names`.
 fn host_under(wildcard: &str, names: &BTreeSet<String>) -> Option<String> {
     names.get(&connect_host(wildcard.strip_prefix("*.")?)).cloned()
 }

@@ -47,8 +47,8 @@ pub async fn order_certificates(app: App) {
 async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error + Send + Sync>> {
     let mut point = app.store.local();
     if point.view.tls_settings()?.acme.is_some() {
-        // Read linearizably, so that a lagging replica takes no lease. A follower also learns the leader's
-        // time, which it needs to take a lease from an idle 0.7 leader that cannot reach the CA.
+        // Read linearizably, so that a lagging replica takes no ACME lease. The read also tells a follower
+        // the leader's time, so it can take over from an idle leader of release 0.7 that cannot reach the CA.
         point = app.read_when_possible().await?;
     }
     // Scan on a blocking thread: when ordering is first enabled, all hosts are due at once.

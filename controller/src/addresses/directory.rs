@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// How long a drone's addresses stay listed after its last heartbeat. Joined machines stay listed.
 const SILENT_MS_MAX: u64 = 60 * 60 * 1000;
-/// This and the next limit keep the address list within a drone's 2 MiB per message, even with only IPv6.
+/// Caps the machines listed. With [`OF_PROXIES_MAX`], even an all-IPv6 list fits a drone's 2 MiB message.
 const MACHINES_MAX: usize = 30_000;
 const OF_PROXIES_MAX: usize = 8_000;
 /// The port on which proxies redirect to HTTPS.
@@ -57,8 +57,8 @@ impl AddressDirectory {
         Ok(Self { machines, proxies, serves_http: view.tls_settings()?.acme.is_some() })
     }
 
-    /// Returns the address list for the drones of `cluster`. Proxies of other clusters may not connect to
-    /// this cluster's backends, and the backends can reach those proxies only at public addresses.
+    /// Returns the address list for the drones of `cluster`. Only that cluster's proxies may connect to its
+    /// backends. Other clusters' proxies are listed only as destinations, by their public addresses.
     pub fn for_cluster(&self, cluster: &str) -> ClusterAddresses {
         let (own, others): (Vec<_>, Vec<_>) =
             self.proxies.iter().partition(|proxy| is_same_cluster(&proxy.cluster, cluster));

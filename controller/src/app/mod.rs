@@ -67,8 +67,8 @@ const RENEWAL_WATCHES_MAX: usize = 32;
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a task waits for this replica to apply an entry that the leader has committed.
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
-/// Timeout of a query relayed to another member. It is long, since a timeout may close a connection that
-/// saves use.
+/// Timeout of a query relayed to another member. It is long because a timeout may close the connection
+/// between the two members, which also carries requests to save keys' files.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total timeout of a TCP connect to another controller, across all its addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -116,7 +116,6 @@ pub struct AppState {
     pub connects: ClientLimit,
     pub status_streams: ClientLimit,
     pub key_watches: ClientLimit,
-    /// Per-client limit on key watches that include renewals.
     pub renewal_watches: ClientLimit,
     /// Limit on log readers per client and drone.
     pub log_readers: ClientLimit,
@@ -339,7 +338,7 @@ impl App {
         }
     }
 
-    /// Reads linearizably after a write. Fails with `OutcomeUnknown`, as `NoLeader` would deny the write.
+    /// Reads linearizably after a write. Errors become `OutcomeUnknown`: `NoLeader` means nothing was done.
     pub async fn read_back(&self) -> Result<ReadPoint, Failure> {
         let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
         self.read(Consistency::Linearizable).await.map_err(unknown)

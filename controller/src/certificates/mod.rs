@@ -51,7 +51,7 @@ impl<'a, R: ReadState> CertificateReader<'a, R> {
         Ok(Some(info))
     }
 
-    /// Adds the state of the ordered certificate that takes over when an operator's own expires.
+    /// Adds to `own`, an operator's certificate, the status of the ACME order that will replace it.
     fn with_successor(
         &self,
         mut own: CertificateInfo,

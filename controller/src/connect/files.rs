@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 /// How often a waiting connect checks if the drone with the key's files is lost. No log entry signals that.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Waits until the key's files, which are briefly unavailable, may be available again, or until `deadline`.
+/// Waits out a brief outage of the key's files. Returns when a retry may succeed, or at `deadline`.
 pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
     let _slot = app.open.waiting_connects.take()?;
     let mut changes = app.wakeups.subscribe(plan.topic());

@@ -12,8 +12,8 @@ const RESTARTS_PER_LIMIT: u64 = 10;
 /// How long a connect waits for its restart of the idle timer to commit. Writes can stall while reads work.
 const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Restarts a backend's idle timer. The caller must then reread the key: the backend is either terminating or
-/// has nine tenths of its idle limit left.
+/// Restarts a backend's idle timer. The caller must then reread the key, since the backend may have begun to
+/// terminate first. If it has not, at least nine tenths of its idle timeout remain.
 pub(super) async fn restart(app: &App, plan: &Plan, backend_id: String) -> Result<(), Failure> {
     plan.check_may_wait()?;
     let _ = Box::pin(tokio::time::timeout(RESTART_WAIT_MAX, app.proposals.keep_alive_now(backend_id))).await;

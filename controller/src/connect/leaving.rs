@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(super) struct LeavingBackend {
     pub(super) id: String,
     key_changes: Subscription,
-    /// Signals changes of the backend, since its drone may turn out to still run one that seemed lost.
+    /// Signals changes of the backend's state, since a backend presumed lost may turn out to be running.
     state_changes: Subscription,
 }
 

@@ -69,7 +69,7 @@ const ID_TRIES_MAX: u32 = 3;
 struct Plan {
     key: KeyConfig,
     key_is_generated: bool,
-    /// Whether the caller is confined to one namespace, so its chosen names must not affect others.
+    /// Whether the caller is confined to one namespace. No other namespace may then share its subdomain.
     is_confined: bool,
     /// Whether the connect is part of a batch, where it returns [`Failure::would_wait`] instead of waiting.
     is_in_batch: bool,
@@ -245,7 +245,7 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// When a connect was decided. Its connection token carries this, so that a later revocation voids it.
+/// The time and log index at which a connect was decided. A revocation at a later index voids its token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AsOf {
     pub now_ms: u64,
@@ -434,7 +434,7 @@ impl Connect<'_> {
     }
 }
 
-/// Acquires a key that seems free locally or in the read `point`. Also returns its backend's `files`.
+/// Acquires a key that looked free, in `point` or the local state. Also returns the `files` setting.
 async fn acquire(
     app: &App,
     plan: &Plan,
@@ -502,12 +502,12 @@ async fn propose(
             let own_term = (refusals > 0).then_some(point.term);
             let present = app.drones.newer_than(Instant::now(), TimedView::of(point)).await?;
             placed = plan.place(app, &present, own_term)?;
-            // After a quick change of leader, `apply` still accepts drones last heard in the previous term.
-            // So if no other drone fits, try those again, and rule them out only after a second refusal.
+            // If no drone fits after the first `NoDrone` refusal, also allow drones last heard in the
+            // previous Raft term. The state machine still accepts those after a quick change of leader.
             if placed.is_err() && refusals == 1 {
                 placed = plan.place(app, &present, None)?;
             }
-            // Without a drone, propose only to find a recorded result of the Idempotency-Key. Otherwise wait.
+            // Wait for a drone, unless the Idempotency-Key may have a recorded result: then propose first.
             if let Err(shortage) = &placed
                 && (idempotency.is_none() || refusals > 0)
             {

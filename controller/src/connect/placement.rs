@@ -13,7 +13,7 @@ use holdfast_tables::StateError;
 use serde_json::Value;
 use std::time::Duration;
 
-/// A connect waits for a save that lets its key leave a crowded drone only if it has this much time left.
+/// Least time a connect must have left to wait for a save that lets its key move off a crowded drone.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.

@@ -66,7 +66,7 @@ impl PlannedTemplate {
             secret,
             issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
-            // The template may be newer than `index`, and a token issued before its template would be void.
+            // Raise the index to at least the template's creation, since tokens that predate it are void.
             issued_index: as_of.index.max(self.record.first_version),
         };
         let url = token.url(token_secret, domain);

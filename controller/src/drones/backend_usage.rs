@@ -15,7 +15,7 @@ type Figures = HashMap<String, HashMap<String, BackendMetrics>>;
 pub struct BackendUsage(Arc<Mutex<Figures>>);
 
 impl BackendUsage {
-    /// Returns the metrics of `backend`, as reported by `session`, which must be its own drone's.
+    /// Returns the metrics that `session` reported for `backend`. Pass the session of the backend's drone.
     pub fn of(&self, session: &str, backend: &str) -> Option<BackendMetrics> {
         self.0.lock().get(session)?.get(backend).cloned()
     }

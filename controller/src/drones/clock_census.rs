@@ -63,8 +63,8 @@ impl ClockCensus {
                 Pace::Slow => tally.slow += 1,
             }
         }
-        // It takes two drones with wrong clock rates to make their controller suspect. One is enough if no
-        // drone in the cluster has a right rate.
+        // Suspect a controller only if at least two of its drones' clock rates are out of tolerance. Require
+        // just one if no drone in the whole cluster is within tolerance.
         let off_min = if tallies.values().any(|tally| tally.tolerable > 0) { 2 } else { 1 };
         let suspects = tallies.into_iter().filter_map(|(member, Tally { tolerable, fast, slow })| {
             let off = fast.max(slow);

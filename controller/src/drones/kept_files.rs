@@ -1,5 +1,5 @@
-//! Finds which of the keys to be kept running can get at their saved files. The others, such as keys whose
-//! files are on a lost drone, must neither block starts nor reserve room on drones.
+//! Finds which kept-running keys can access their saved files. Keys that cannot, for example because their
+//! files are on a lost drone, must neither block other starts nor reserve capacity on drones.
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, StartScope};
@@ -36,7 +36,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         }))
     }
 
-    /// Returns true if the key's files are available and their store `is_offered`. Cheaper than placement.
+    /// Returns true if the key's files are available and `is_offered` accepts their store. A cheap precheck.
     fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
         let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
             return Ok(true);

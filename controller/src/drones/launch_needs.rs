@@ -6,7 +6,7 @@ use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::offer::BackendKind;
 use holdfast_state::backends::{DroneRecord, Launch};
 
-/// The drone features that an executable needs. The state machine ignores them. The default needs none.
+/// The drone features that an executable needs (none by default). The state machine does not check them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LaunchNeeds {
     kind: Option<BackendKind>,
@@ -37,8 +37,8 @@ impl LaunchNeeds {
     }
 }
 
-/// Returns true if `drone` may have a `--mount-base`. A label normally says so, but Plane's drones send none,
-/// and a drone with the maximum number of labels has no room for it.
+/// Returns true if `drone` may have a `--mount-base`, which it normally announces by a label. Drones that
+/// cannot send that label also count: Plane's drones, and those with the maximum number of labels.
 pub fn may_mount(drone: &DroneRecord) -> bool {
     let labels = &drone.offer.labels;
     labels.contains_key(MOUNT_BASE_LABEL) || labels.len() >= LABELS_MAX || drone.is_plane()

@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Extra timeout for a relayed job, so that the relaying controller can report the drone's timeout.
 const RELAY_MARGIN: Duration = Duration::from_millis(500);
-/// Maximum sessions that one job is sent to, in case the job itself makes them fail.
+/// Maximum drone sessions that one job is sent to, since the job itself may be what breaks each session.
 const SESSIONS_MAX: usize = 3;
 /// How long a job that has lost its session waits for the drone's next one.
 const NEXT_SESSION_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a job waits for a new session if the recorded one had already ended. Covers replica lag.
+/// How long a job waits for a lagging replica to show a drone's new session, if the old one has ended.
 const REPLICA_LAG_TIMEOUT: Duration = Duration::from_millis(300);
 const SESSION_POLL: Duration = Duration::from_millis(20);
 
@@ -58,7 +58,7 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// File jobs are safe to resend: one that replaces files has a lock's token, which commits only one save.
+    /// Returns true: a job that replaces files carries a lock's token, which can commit only one save.
     fn is_repeatable(&self) -> bool {
         true
     }
@@ -73,7 +73,7 @@ impl DroneJob for ExecQuery {
         SessionRequest::Exec(self, to)
     }
 
-    /// Exec queries are never resent: a command could start twice, and clients retry all other queries.
+    /// Returns false: a resent start could run a command twice, and clients retry other exec queries.
     fn is_repeatable(&self) -> bool {
         false
     }
@@ -213,7 +213,7 @@ impl<J: DroneJob> RelayedJob<J> {
     }
 }
 
-/// Serves the drone jobs, connectivity checks and (through `waits`) lock waits that other controllers relay.
+/// Serves the requests that other controllers relay here, such as drone jobs. `waits` handles lock waits.
 pub fn serve(
     store: &Store,
     sessions: LiveSessions,

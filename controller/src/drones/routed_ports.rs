@@ -55,6 +55,6 @@ pub fn routed_ports<R: ReadState>(
             add(&backend);
         }
     }
-    // A route can last two ttls: until its key expires, and then in a proxy's cache.
+    // Report twice the ttl: a route is served until its key expires, and a proxy caches it for another ttl.
     Ok(RoutedPorts { ports: ports.into_iter().collect(), routed_ms: longest_ttl_ms.saturating_mul(2) })
 }

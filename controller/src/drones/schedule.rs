@@ -76,7 +76,7 @@ pub struct SuitableDrones<'a> {
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
-    /// The drone that last had the key's files, freshly read. It overrides its possibly stale list entry.
+    /// A fresh read of the drone that last had the key's files. It overrides that drone's cached list entry.
     home: Option<ListedDrone>,
 }
 

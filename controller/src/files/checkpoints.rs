@@ -31,7 +31,7 @@ pub fn check_template<R: ReadState>(
     Err(Failure::forbidden(why))
 }
 
-/// Runs [`check_template`] on the template that last used the key's files, so the caller cannot pick one.
+/// Runs [`check_template`] on the template that last used the key's files, not one that the caller names.
 pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result<(), Failure> {
     if caller.is_admin() {
         return Ok(());

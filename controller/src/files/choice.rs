@@ -74,7 +74,7 @@ pub fn no_such_name(name: &str) -> Failure {
     Failure::not_found(format!("the key has no save named {name}; `holdfast files show` lists the names"))
 }
 
-/// Returns the newest save made by `at_ms`. Uses the time in its id, as a restore keeps the old `as_of_ms`.
+/// Returns the newest save made by `at_ms`, by the time in its id: a restored save keeps its old `as_of_ms`.
 fn newest_save_at(history: &[Save], at_ms: u64) -> Option<SaveId> {
     let last = history.iter().find(|save| save.id.sequence <= at_ms);
     last.filter(|save| save.kind != SaveKind::Delete).map(|save| save.id)

@@ -22,7 +22,7 @@ pub const JOBS_DEADLINE: Duration = Duration::from_secs(15);
 const DRONE_DEADLINE: Duration = Duration::from_secs(6);
 /// Timeout of copying one key's files to another, both per drone and in total. It copies every object.
 const FORK_DEADLINE: Duration = Duration::from_millis(SAVE_TIMEOUT_MS_MAX);
-/// Maximum drones tried per request. If that many fail, the store is at fault.
+/// Maximum drones tried per request. If that many fail, the fault is assumed to be in the file store.
 const DRONES_MAX: usize = 3;
 
 /// The drones that can do a job in a store, the best first.
@@ -41,7 +41,7 @@ impl StoreDrones {
         drones.sort_by_key(|(id, drone)| {
             let has_problem =
                 drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
-            // Prefer drones with the newest save format: a taken-over store may have unrecorded saves.
+            // Prefer the newest save format, since a store taken over may hold saves of unknown format.
             let format = Reverse(drone.scheduling().condition.files_format());
             (
                 app.closed_sessions.contains(*id),

@@ -104,7 +104,7 @@ impl QueryingDrone {
         self.with_store(verdict, keys).await.map_err(failed)
     }
 
-    /// Claims the store for this cluster. Any drone may claim `epoch` 1; a later one needs a take-over job.
+    /// Claims the file store for this cluster. An `epoch` above 1 needs an administrator's take-over job.
     async fn own(&self, epoch: u64) -> Result<(), FilesFailure> {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
         if point.view.owned_files_store(&self.store).map_err(failed)?.is_some_and(|it| it.epoch == epoch) {
@@ -118,7 +118,7 @@ impl QueryingDrone {
         self.apply(self.propose(epoch, FilesAction::Own { awaited }).await?.index).await
     }
 
-    /// Returns the verdict to reply with if this drone may not make `change`, and otherwise `None`.
+    /// Checks whether this drone may make `change`. Returns `None` if so, or else the refusal to reply with.
     async fn refusal(
         &self,
         key: &KeyConfig,
@@ -133,8 +133,8 @@ impl QueryingDrone {
                 "the cluster has moved away from this drone's --files-store; see `holdfast machines list`";
             return Err(FilesFailure::Refused(why.to_owned()));
         }
-        // Refuse changes to a template's code, which is stored like a key's files. After a store take-over,
-        // any drone could otherwise open it and become its home drone.
+        // Refuse changes to a template's code, which is stored like a key's files. Otherwise, after a store
+        // take-over, any drone could open the code and be recorded as the drone that has its working copy.
         if key.namespace == CODE_NAMESPACE
             && !matches!(change, FilesChange::Collected { .. } | FilesChange::Replace { .. })
         {
@@ -254,7 +254,7 @@ impl QueryingDrone {
                 "resuming a key without its unsaved files: their drone is lost"
             );
         }
-        // The reply takes the store's ownership epoch from this replica, so wait if it may lag.
+        // Wait for this replica to apply the entry if it may lag, since the reply reads the store's epoch.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(answer.index).await?;

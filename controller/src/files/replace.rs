@@ -51,8 +51,8 @@ async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     Ok(is_saved || point.view.backend(id)?.is_some_and(|backend| backend.is_ending()))
 }
 
-/// Retries `step` while another files request has the key's lock. Such a request outlives its client, so an
-/// operator who repeats an interrupted command runs into it.
+/// Retries `step` while another request on the key's files holds its lock. Such requests continue after their
+/// client disconnects, so an operator who repeats an interrupted command can find the key locked.
 pub async fn retry_while_locked<T, F: Future<Output = Result<T, Failure>>>(
     app: &App,
     key: &KeyConfig,
@@ -154,7 +154,7 @@ pub(super) async fn while_locked<T>(
     done
 }
 
-/// Turns a failure into success if a save under `token` was committed, since only the response was lost.
+/// Returns `done`, but ignores its error if a save under `token` was committed: only the response was lost.
 pub(super) async fn ok_if_committed(
     app: &App,
     key: &KeyConfig,
@@ -218,8 +218,8 @@ pub async fn commit(
     }
 }
 
-/// Records `awaited`, the data ids of drones that may still upload files left unsaved before this cluster
-/// took the store over. Ids that were recorded earlier stay only if a drone still has them.
+/// Records that the cluster, having taken `store` over, waits for the drones with data ids `awaited` to
+/// upload their unsaved files. Ids recorded earlier are kept only if they still belong to a drone.
 pub async fn await_files(
     app: &App,
     store: &str,

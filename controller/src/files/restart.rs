@@ -75,7 +75,7 @@ pub async fn reserve_running(
     let (url, epoch) = store;
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     if record.is_none_or(|record| record.store != url) {
-        // Stop the key without pausing its starts, since this store has no files record to hold the pause.
+        // Stop the key without pausing its starts: a pause needs a files record in this store.
         stop_for_caller(app, caller, key, None, hung_up).await?;
         return reserve(app, key, url, epoch).await;
     }
@@ -121,7 +121,7 @@ async fn end_pause(app: &App, key: &KeyConfig, store: (&str, u64), token: u64) {
     let _ = propose(app, key, store, CheckpointAction::EndPause(token)).await;
 }
 
-/// Runs [`stop`], but aborts if the caller hangs up, or the key would be locked for nobody and stay down.
+/// Runs [`stop`], but aborts if the caller hangs up, so that the key is not left locked and down.
 async fn stop_for_caller(
     app: &App,
     caller: &Caller,

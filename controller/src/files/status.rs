@@ -20,7 +20,7 @@ const COUNTED_MAX: usize = 50_000;
 /// Advice for a drone that is short of inotify watches.
 pub const RAISE_WATCHES: &str = "raise the sysctls fs.inotify.max_user_watches and fs.inotify.max_user_instances on its machine, and reload the drone";
 
-/// Returns the fencing token of the key's holder, or else of a restore that is due for the key.
+/// Returns the fencing token of the key's holder or, for a free key, of a pending restore of its files.
 pub fn held_by<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -32,7 +32,7 @@ pub fn held_by<R: ReadState>(
     }
 }
 
-/// Returns the state of the drone that has the key's files open, or `None` while its backend holds the key.
+/// Returns the state of the drone that last opened the key's files, or `None` if that backend has the key.
 fn ended_at<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -76,7 +76,7 @@ pub fn info<R: ReadState>(
     };
     let loss =
         record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
-    // A built-in store taken over from another cluster may have unrecorded saves until the key's next start.
+    // Also consider the save adopted in a take-over, which the record lacks until the key's next start.
     let required = view.required_save(&key)?.and_then(|required| required.save);
     let adopted = if is_cluster_store(&record.store) { required } else { None };
     let head = [adopted, record.head].into_iter().flatten().max_by_key(|save| save.id);
@@ -176,8 +176,8 @@ pub fn each_with_save_problem<R: ReadState>(
     Ok(())
 }
 
-/// Returns true if a key from [`each_with_save_problem`] has failing saves, or cannot start without the lost
-/// drone that has its files. Any other key can resume from its last save.
+/// Returns true if the key's saves are failing, or it cannot start without the lost drone that has its files.
+/// Other keys from [`each_with_save_problem`] need no operator, since they resume from their last save.
 pub fn needs_operator<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -228,8 +228,8 @@ pub fn store_drones<R: ReadState>(
     Ok(found)
 }
 
-/// Returns the data ids of the drones that may bring unsaved files after a take-over of `store`: all of its
-/// drones that are not declared lost. Stays one below the limit, so that the caller can add a drone.
+/// Returns the data ids of the drones that use `store` and are not declared lost: after a take-over, these
+/// may have unsaved files. Returns fewer than [`FILES_AWAITED_MAX`], so that the caller can add one.
 pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTreeSet<String>, StateError> {
     let mut drones = Vec::new();
     view.each_recent_drone(0, |_, drone| {

@@ -74,7 +74,7 @@ async fn plan(app: App, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, Fa
         return Ok(plan);
     }
     let mut problems = Vec::new();
-    // Ask drones to upload one at a time: two working copies of one save would use the same new save id.
+    // Ask the drones to upload one at a time, or two with copies of one save could pick the same new save id.
     for (_, drone) in &drones {
         *progress.lock() = format!("drone {} uploads what the store lacks", drone.name);
         problems.extend(rescue(&app, drone).await.err().map(|why| format!("drone {}: {why}", drone.name)));
@@ -108,7 +108,7 @@ async fn run(app: App, accepts_loss: bool, progress: Arc<Mutex<String>>) -> Resu
     own(&app, epoch).await
 }
 
-/// Records the store's own epoch in the state if it exceeds `recorded`, as after an interrupted store move.
+/// Updates the `recorded` epoch if the built-in store holds a later claim, as after an interrupted move.
 pub async fn follow_claim(app: &App, recorded: u64) -> Result<(), Failure> {
     match app.copies.owner().await? {
         Owner::Cluster { id, epoch } if epoch > recorded && id == app.cluster().await?.cluster_id => {

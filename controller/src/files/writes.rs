@@ -1,7 +1,7 @@
 //! Tells a proxy whether a backend's writes are saved, so that it may acknowledge them.
 //!
-//! A lagging local state cannot cause a wrong "yes". That needs either a record that says [`Writes::Saved`],
-//! which is final, or a drone's save whose fencing token the Raft log has accepted.
+//! A lagging replica never wrongly answers "saved". That answer requires either a record that says
+//! [`Writes::Saved`], which is final, or a save whose fencing token the Raft log has accepted.
 
 use super::status::held_by;
 use crate::app::App;
@@ -108,7 +108,7 @@ fn next_move(
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
-        // The key is free and the drone with its files is gone. Fail now, before the loss is recorded.
+        // Answer "not saved" without waiting if the backend has lost its key and its drone is gone.
         Writes::AtHome { token }
             if held_by(&view, key, now_ms)? != Some(token)
                 && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>

@@ -60,7 +60,7 @@ pub enum KeyFault {
     NotServing,
 }
 
-/// Counts of a template's recently visited keys. The JSON names are required by release 0.7.
+/// Counts of a template's recently visited keys. Fields keep their JSON names from release 0.7.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TemplateVisits {
     #[serde(rename = "known")]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Slower reads of the leader's time are discarded, which limits the rate error to 4 % over 8 s.
+/// Reads of the leader's time that take longer are discarded, to keep the rate error within 4 % over 8 s.
 const READ_MAX: Duration = Duration::from_millis(320);
 
 /// Measures the clock of one leader at a time.
@@ -26,7 +26,7 @@ impl LeaderDrift {
     /// Adds a sample, and returns the leader's rate error in ppm once it is measured.
     fn read(&mut self, term: u64, cluster_ms: u64, own_ms: i64) -> Option<i64> {
         let (last_term, last_ms) = std::mem::replace(&mut self.last, (term, cluster_ms));
-        // Cluster time stands still until a term's first write, so use a sample only if it has moved.
+        // Restart measuring in a new term or if cluster time stalls, as it does until a term's first write.
         if term != last_term || cluster_ms <= last_ms {
             self.drift = Drift::default();
             return None;

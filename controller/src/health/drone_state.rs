@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a silent drone without backends stays listed.
 pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
-/// How long a drone has after connecting to claim a new store.
+/// How long a newly connected drone may take to claim a new file store for this cluster.
 pub const CLAIM_MS_MAX: u64 = 15_000;
 
 /// The cluster's records of its file stores, each with the store's URL.
@@ -49,8 +49,8 @@ pub fn has_missed_heartbeats(drone: &DroneRecord, now_ms: u64) -> bool {
     !drone.is_plane() && now_ms.saturating_sub(drone.heard_at_ms()) > 3 * HEARTBEAT_MS_MAX
 }
 
-/// Returns true if the drone is still claiming a new store, which refuses uploads until then. Returns false
-/// once the claim has failed or timed out, since keys without files can run without the store.
+/// Returns true while the drone is claiming a new file store for this cluster; uploads are refused until
+/// then. Returns false once the claim fails or times out, since keys without files need no store.
 pub fn is_opening_store(drone: &DroneRecord, now_ms: u64, stores: &KnownStores) -> bool {
     drone.scheduling().condition.files.as_ref().is_some_and(|files| {
         files.problem.is_none()

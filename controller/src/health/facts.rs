@@ -34,7 +34,7 @@ const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Maximum running backends whose versions are checked, split evenly among the drones.
 const CHECKED_BACKENDS_MAX: usize = 10_000;
-/// The most kept keys that are checked. It exceeds [`KEY_RULES_MAX`], since due alarms keep keys too.
+/// Maximum kept-running keys checked. Exceeds [`KEY_RULES_MAX`], since due alarms also keep keys running.
 pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ pub struct Fleet {
     pub filled_stores: Vec<String>,
     /// The names of drones that are late uploading their unsaved files after this cluster took a store over.
     pub late_drones: Vec<String>,
-    /// How many data directories that no drone uses any more have unsaved files that a take-over awaits.
+    /// Number of replaced drone data directories whose unsaved files a store take-over still waits for.
     pub replaced_homes: usize,
     /// Keys whose saves are failing, or that wait for a lost home drone.
     pub unsaved: KeySample,
@@ -219,7 +219,7 @@ impl Fleet {
         for ((name, version), keys) in running {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
-            // Skip versions identical to the current one, and templates whose trial a deploy would cancel.
+            // Skip a version equal to the current one, and templates in a trial, which a deploy would cancel.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {

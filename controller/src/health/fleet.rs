@@ -307,7 +307,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     )
 }
 
-/// Notes that a pool's drones use different stores. This only informs, since moving files needs both stores.
+/// Notes that a pool's drones use different stores. Not a problem, since moving files needs both stores.
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {

@@ -29,8 +29,8 @@ pub fn ended_locks(events: &[KeyEventRecord]) -> impl Iterator<Item = EndedLock<
             KeyChange::LockEnded { holder, ttl_ms, acquired_at_ms, end } => {
                 (holder, *ttl_ms, *acquired_at_ms, *end)
             }
-            // These events end a backend's hold on the key, and below format level 7 also a lock's. The event
-            // of the acquisition tells which kind of holder it was.
+            // Count these events only if the key was acquired as a lock. They normally end a backend's hold
+            // on a key, but below format level 7 they also end locks.
             KeyChange::Released | KeyChange::Expired => {
                 let first = events.iter().rfind(|other| other.token == event.token)?;
                 let KeyChange::Acquired { holder: KeyHolder::Program { name, expiry_ms }, .. } =

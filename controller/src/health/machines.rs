@@ -86,7 +86,7 @@ pub fn runs(machine: &MachineRecord, member: &MemberStatus) -> bool {
         && own.is_ok_and(|own| member.peer_addr.parse() == Ok(own))
 }
 
-/// Lists the machine's problems, except unreachable members and failing drones, which are reported elsewhere.
+/// Lists a machine's problems. Omits unreachable members and failing drones, which other checks report.
 fn problems(machine: &MachineInfo, is_silent: bool, now_ms: u64) -> Vec<String> {
     let is_settled = now_ms.saturating_sub(machine.joined_at) > START_MS_MAX;
     let has = |role| is_settled && machine.roles.contains(&role);

@@ -76,7 +76,6 @@ impl Members {
         self.views().any(|view| reaches(view, id))
     }
 
-    /// Returns the finding that this cluster is superseded by cluster `by`.
     fn superseded(&self, by: &str) -> Finding {
         let is_parent = self.own.restored_from.as_ref().is_some_and(|from| from.cluster_id == by);
         let mut others = self.views().flat_map(|view| &view.other_clusters);
@@ -94,7 +93,7 @@ impl Members {
 
     /// Returns a finding for each other cluster that a restore has left running.
     fn other_clusters(&self) -> Vec<Finding> {
-        // Skip addresses of current members: a machine that has joined has stopped its old controller.
+        // Ignore other clusters seen at a member's URL: that machine stopped its old controller to join.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
         let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
         for other in self.views().flat_map(|view| &view.other_clusters) {
@@ -193,7 +192,8 @@ impl Members {
         }
         let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
-        // Skip controllers that do not measure round-trip times. The others list at least their own.
+        // Find the controllers that cannot reach this member. Skip those that measure no round-trip times,
+        // whose list is empty: any other controller lists at least itself.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {

@@ -80,7 +80,7 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
         problems.extend(part.problems);
         notes.extend(part.notes);
     }
-    // If a restored cluster has replaced this one, hide the other problems: they advise removing machines.
+    // If a restored cluster replaced this one, hide the other problems, whose advice is to remove machines.
     if problems.iter().any(|problem| problem.known_kind() == Some(Kind::Superseded)) {
         problems.retain(|problem| {
             matches!(problem.known_kind(), Some(Kind::Superseded | Kind::OtherCluster | Kind::NoLeader))
@@ -92,7 +92,6 @@ pub fn verdict(parts: impl IntoIterator<Item = Health>) -> Health {
     Health::new(problems, notes)
 }
 
-/// Returns the verdict for a state that could not be read.
 pub fn unreadable(why: impl std::fmt::Display) -> Health {
     let message =
         format!("only the controllers are checked, because this controller cannot read its state ({why})");

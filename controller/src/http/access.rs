@@ -241,7 +241,7 @@ async fn audited(audit: AuditLog, caller: Caller, request: Request, next: Next) 
 impl IntoResponse for Refused {
     fn into_response(self) -> Response {
         match self {
-            // Omit `kind`: Plane's client recognises a 401 only if it cannot parse the body as an error.
+            // Omit the body's `kind` field: Plane's client detects a 401 only if it cannot parse the body.
             Self::Unauthorized(message) => {
                 let body =
                     json!({"id": ids::error_id(), "code": ApiErrorKind::Unauthorized, "message": message});
@@ -286,7 +286,7 @@ async fn authorise<'a>(
     let endpoint = if is_metrics { Ok(None) } else { endpoints::find(&guard.endpoints, request) };
     let users = match &endpoint {
         Ok(Some(endpoint)) => endpoint.users,
-        // Protected metrics need a token, except while no replica runs and no token is known.
+        // Require a token for protected metrics, unless no replica runs yet, so that no tokens are known.
         _ if is_metrics && !matches!(guard.rule, Rule::Bootstrap(_)) => Users::ReadersOfAll,
         // Any caller may learn that a path or method does not exist.
         _ => Users::All,
@@ -334,7 +334,7 @@ async fn authorise<'a>(
             }
             token.into()
         }
-        // Without a replica, these paths only explain why this controller does not serve.
+        // Require no token: until a replica runs, these paths only say why it does not serve.
         Rule::Bootstrap(_) if users == Users::All => Caller::default(),
         Rule::Bootstrap(file) => find_bootstrap(&request.headers, file.as_deref()).await?.into(),
     };
@@ -345,9 +345,9 @@ async fn authorise<'a>(
     } else if users != Users::All {
         caller.check_template(None)?;
     }
-    // An object's PUT needs no JSON content type, since browsers always preflight a PUT.
+    // Exempt uploads of store objects from the JSON content-type check, since browsers preflight every PUT.
     let is_object = request.method == Method::PUT && is_object_path(path);
-    // An exec command's binary input is allowed too: its content type also forces a CORS preflight.
+    // Exempt binary exec input from the JSON check, since its content type also forces a CORS preflight.
     let is_bulk = endpoint.is_some_and(|endpoint| endpoint.path == exec::INPUT_PATH)
         && request.headers.get(CONTENT_TYPE).is_some_and(|declared| declared == bulk::MEDIA_TYPE);
     if has_body && !is_object && !is_bulk {

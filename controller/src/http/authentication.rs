@@ -29,7 +29,7 @@ const CATCH_UP_AGAIN_DEADLINE: Duration = Duration::from_millis(500);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refused {
     Unauthorized(&'static str),
-    /// A refusal that is in the audit log, with its request id.
+    /// A refusal that was already written to the audit log, and the request id under which it was logged.
     Recorded(Failure, String),
     Other(Failure),
 }
@@ -80,7 +80,7 @@ impl KnownTokens {
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
         let digest = access_secrets::digest(bearer(headers)?);
         match users {
-            // Skip catching up with the leader, so that the members can be looked up during an outage.
+            // Do not catch up with the leader, so that clients can still list the members during an outage.
             Users::All => {}
             _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
             _ => self.catch_up(TOKEN_STALENESS_MAX).await?,
@@ -92,7 +92,7 @@ impl KnownTokens {
             found = self.look_up(&digest)?;
         }
         if found.is_none() && self.store.local().view.cluster()?.is_none() {
-            // The leader is about to form the cluster, which creates the first token.
+            // Ask the client to retry, since the first access token is created only when the cluster forms.
             return Err(
                 Failure::new(ApiErrorKind::NoLeader, "the cluster is not formed yet; try again").into()
             );

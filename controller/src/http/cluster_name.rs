@@ -13,7 +13,7 @@ pub struct ClusterName {
 }
 
 impl ClusterName {
-    /// Returns `None` if the cluster id is not a valid header value. Clients accept a missing header.
+    /// Builds the cluster id header, or `None` if the id is not a valid value. Clients do not require it.
     pub fn of(app: &App) -> Option<Self> {
         Some(Self { app: app.clone(), id: HeaderValue::from_str(app.store.cluster_id()).ok()? })
     }

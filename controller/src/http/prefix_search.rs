@@ -12,14 +12,14 @@ use holdfast_tables::{ReadState, StateError, View, row_keys};
 /// Maximum table scans for one page of a prefix search. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;
 const ROWS_PER_SCAN: usize = 40;
-/// The `limit` at which [`View::keys`] reads [`ROWS_PER_SCAN`] rows.
+/// The `limit` to pass to [`View::keys`], which reads up to ten rows per key, to scan [`ROWS_PER_SCAN`] rows.
 const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
 
 /// A position in a listing, as a key's namespace and name.
 pub type Position = (String, String);
 pub type Page<T> = (Vec<T>, Option<Position>);
 
-/// Returns the first row to scan from `cursor` on, and the end of the names with `prefix` in `namespace`.
+/// Returns the start and end of the rows to scan, from `cursor` on, for names with `prefix` in `namespace`.
 pub fn row_range(
     cursor: Option<String>,
     namespace: Option<&str>,
@@ -33,7 +33,7 @@ pub fn row_range(
     (start.clamp(first, end.clone()), Some(end))
 }
 
-/// Returns the furthest position that a scan at `name` can skip to without missing a match of `prefix`.
+/// Returns the furthest name that a scan can jump to from `name` without missing a name with `prefix`.
 fn skip(name: &str, prefix: &str) -> String {
     if name.starts_with(prefix) {
         return name.to_owned();

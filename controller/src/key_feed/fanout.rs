@@ -32,7 +32,7 @@ struct Cursor {
     prefix: String,
     /// Sequence number of the next event that this reader scans.
     next: u64,
-    /// If false, no event from `next` to the end of the ring matches.
+    /// Whether an event from `next` onwards may match this reader's filter.
     is_due: bool,
     wake: Arc<Notify>,
 }

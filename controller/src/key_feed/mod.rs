@@ -33,8 +33,8 @@ use tokio::time::sleep;
 const RING_MAX: u32 = 32_768;
 /// Rows read before yielding to other tasks.
 const ROWS_PER_TURN: usize = 128;
-/// Estimated CPU cost of waking one watch. After each batch, the feed sleeps this long for every wakeup that
-/// batching saved. So single changes are never delayed, and floods are sent in growing batches.
+/// Estimated CPU cost of waking one watch. After sending a batch of events, the feed sleeps this long per
+/// wakeup that batching avoided. A lone event thus causes no delay, and a flood is sent in growing batches.
 const WAKEUP_COST: Duration = Duration::from_micros(10);
 /// The feed skips pauses shorter than this, which is the timer's resolution.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -109,8 +109,8 @@ impl KeyFeed {
                     saved +=
                         self.events.push(records.into_iter().map(key_event).collect(), capacity as usize);
                 }
-                // The feed is too far behind, as after a snapshot. Refill only half of the ring buffer, which
-                // is enough for watches that resume after a failover, and is not about to be overwritten.
+                // Skip ahead, since the feed is too far behind, as after a snapshot. Reload only half a ring
+                // of events: enough for watches that resume after a failover, and not soon overwritten.
                 None => {
                     let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
                     self.events.skip_to(recent.max(next + 1));
@@ -161,7 +161,6 @@ pub enum FeedError {
     Unreadable,
 }
 
-/// One watch's reader of the feed.
 pub struct FeedReader {
     store: Store,
     events: FanoutReader,

@@ -86,7 +86,7 @@ async fn until_writable(settings: &Settings, first_pause: Duration, report: impl
     loop {
         let dir = dir.clone();
         let trial = tokio::task::spawn_blocking(move || {
-            // The disk may be unmounted for a repair. Its mount point must not become a new data directory.
+            // Fail if the log is gone: an unmounted disk's mount point must not become a data directory.
             if had_log && !has_log(&dir) {
                 return Err("the data directory has lost its files; mount its disk".to_owned());
             }

@@ -1,7 +1,7 @@
-//! `--id`, `--initial-cluster` and `--lease`: a cluster that forms without an operator.
+//! `--id`, `--initial-cluster` and `--lease`: forms a cluster without an operator.
 //!
-//! The first member just gives the commands that an operator would give. `cluster init` needs every listed
-//! process to be waiting, and after a restore `cluster add` is given only for ids that were never used. So a
+//! The member with the lowest id runs `cluster init`, or `cluster add` after a restore. The former needs
+//! every listed controller to be waiting, and the latter is run only for ids that were never used. So a
 //! member that has lost its disk cannot rejoin by itself, and waits for the operator.
 
 use crate::secrets::access_secrets;

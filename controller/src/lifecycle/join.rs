@@ -17,7 +17,7 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;
-    // A controller stops asking once it is added. So if its id is already a member, another disk has that id.
+    // Fail if the id is already a member. That must be another disk: this controller stops asking once added.
     if request.id.is_some() && !added.updated {
         return Err(format!(
             "member {} exists: if its disk was replaced, remove it, and give a new --id or none",

@@ -32,8 +32,8 @@ pub struct RestoreFlags {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN", default_value_t = 0)]
     pub above_token: u64,
-    /// Refuse acquisitions for this long, if it is longer than the backup's ceiling; needed if another restore has
-    /// raised the ceiling since the backup was made
+    /// Refuse acquisitions for this long, if it exceeds the backup's longest ttl; needed if another restore
+    /// has raised the longest ttl since the backup was made
     #[arg(long, value_name = "DURATION")]
     pub quarantine: Option<String>,
     /// Lease durations of the new cluster; by default those of the backup

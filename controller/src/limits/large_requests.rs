@@ -24,7 +24,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Longest pause after a poll of a large request. A slower poll had another cause, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
-/// A separate permit for batched lock renewals, so that a flood of other requests cannot expire locks.
+/// The throttle's permit for batched lock renewals. It is separate, so that a flood cannot expire locks.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
 /// Returns true if the request's body may be large enough to need [`serve_throttled`].
@@ -48,7 +48,7 @@ pub async fn serve_throttled<F: Future<Output = Response>>(
     poll_throttled(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
 }
 
-/// Counts a body's bytes. Yields once it proves large, so that parsing waits for the throttle's permit.
+/// Counts the bytes of `body` in `read`. Yields once it is large, so that parsing starts only when throttled.
 fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());

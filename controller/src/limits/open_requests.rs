@@ -20,8 +20,8 @@ pub struct OpenRequests {
 }
 
 impl OpenRequests {
-    /// Waiters, streams and watches each get at most a quarter of the listener's `connections`. The last quarter
-    /// is left for drones, proxies, and the holders that renew and release their keys.
+    /// Creates the limits. Waiting requests, status streams and watches each get at most a quarter of
+    /// `connections`. The rest is left for drones, proxies, and holders that renew and release their keys.
     pub fn new(connections: usize) -> Self {
         let share = OPEN_REQUESTS_MAX.min(connections / 4);
         Self {
@@ -34,8 +34,8 @@ impl OpenRequests {
         }
     }
 
-    /// Returns how many slots one client may take: `configured`, unless the controller has few slots. A
-    /// client then gets the fraction `configured` / [`OPEN_REQUESTS_MAX`] of the slots, but at least half.
+    /// Returns one client's slot limit: `configured`, scaled down if this controller has fewer slots than
+    /// [`OPEN_REQUESTS_MAX`]. The scaling never takes it below half of the controller's slots.
     pub fn per_client(&self, configured: usize) -> usize {
         let fraction = configured.max(OPEN_REQUESTS_MAX / 2);
         configured.min(self.waiting_connects.max.saturating_mul(fraction) / OPEN_REQUESTS_MAX)

@@ -72,8 +72,8 @@ impl<C> Turns<C> {
         Ticket { turns: self.clone(), key, rank, moved_up }
     }
 
-    /// If `command` releases a lock, takes the first waiter's request for it. The waiter stays first, since
-    /// the release may free nothing.
+    /// If `command` releases a lock, removes and returns the request stored by that lock's first waiter. The
+    /// waiter keeps its place in the queue, since the release may turn out to free nothing.
     pub fn next_claim(&self, command: &Command) -> Option<C> {
         let (Command::Unlock(held) | Command::GiveBackLock(held)) = command else { return None };
         self.with_queue(&held.namespace, &held.name, |queue| queue.values_mut().next()?.claim.take())

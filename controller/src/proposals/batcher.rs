@@ -12,8 +12,8 @@ use tokio::sync::oneshot;
 
 /// Timeout of a batch's entry. It is long, because retrying a merely slow entry adds load.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// How long a non-urgent command waits to be batched. Without it, one connect would cause three more entries,
-/// whose syncs would delay the next connect.
+/// How long a non-urgent command waits to be batched. Without this delay, a drone's messages about one
+/// connect would take three more log entries, whose disk syncs would delay the next connect.
 const LINGER: Duration = Duration::from_millis(2);
 
 type ProposeResult = Result<Outcome, ProposeError>;
@@ -34,7 +34,7 @@ pub struct Batcher {
 }
 
 impl Batcher {
-    /// Starts the batching tasks. Log entries in flight need no limit, since each session has few commands.
+    /// Starts the batching tasks. Entries in flight are not limited, since each session proposes few at once.
     pub fn start(proposer: &Proposer, tasks: Tasks<'_>) -> Self {
         let lanes = [(); 3].map(|()| proposer.clone()).map(|proposer| {
             collector::start(tasks, usize::MAX, move |pending| propose_entry(proposer.clone(), pending))

@@ -14,8 +14,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 const BUSY_ENTRIES: usize = 2;
 /// How long a batch waits for the log entries in flight. It is then proposed anyway, so slow commits overlap.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
-/// Maximum items per log entry, though a single queued value is never split. Larger entries would delay later
-/// ones; smaller ones would need two rounds of Raft to renew a thousand backends by name.
+/// Maximum items per log entry, unless a single queued value has more. A larger entry would delay later ones.
+/// A smaller one could not renew a thousand individually listed backends in one Raft round.
 pub const ITEMS_PER_ENTRY: usize = 1024;
 const QUEUE_MAX: usize = 16 * 1024;
 

@@ -17,10 +17,10 @@ const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// Heartbeats after a session's first wait up to `renew_ms` divided by this to be batched. The wait is short
-/// because it comes out of a backend's first lease.
+/// A heartbeat, except a session's first, waits up to `renew_ms` divided by this to be batched. The wait is
+/// short because it shortens the first lease of each new backend.
 const WAITS_PER_RENEW: u64 = 100;
-/// Longest batching delay of a heartbeat. A drone keeps its name only while its heartbeats are recorded.
+/// Longest batching delay of a heartbeat. Short, since a drone with no recent one can lose its name.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The id of a backend in use, and an optional sender that is dropped once the use is recorded.

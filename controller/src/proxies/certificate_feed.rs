@@ -81,7 +81,7 @@ impl FeedPosition {
                 break;
             }
         }
-        // Skip to the current revision, since the last revisions may belong to deleted names.
+        // With nothing to send, jump to the current revision: any skipped ones belong to deleted names.
         if names.is_empty() {
             revision = revision.max(settings.revision);
         }

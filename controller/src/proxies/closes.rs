@@ -21,7 +21,7 @@ pub fn revoked(
         let Some(backend) = view.backend(&holder.backend)?.filter(|it| proxy.serves(&it.cluster)) else {
             continue;
         };
-        // Check that a key URL's issuer still exists, unless this replica may be too old to know the issuer.
+        // Require a key URL's issuing access token to exist, unless this replica may not have applied it yet.
         let needed_issuer = issuer.filter(|_| holder.is_key_url && holder.issued_index <= *applied);
         if user.is_some_and(|user| backend.access.is_revoked(user, holder.issued_index))
             || view.is_revoked(&backend.key, user, issuer, holder.issued_index)?

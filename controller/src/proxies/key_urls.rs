@@ -85,13 +85,12 @@ impl Search {
     }
 }
 
-/// The next step of a lookup.
 #[derive(Debug, PartialEq)]
 enum Next {
     Respond(Found),
     /// Wait for a change of this backend, which holds the key.
     Await(String, NoRoute),
-    /// Start the key, unless every candidate drone is in `failed_on`, where this version has failed.
+    /// Start the key, unless all candidate drones are in `failed_on`: those on which this version failed.
     Start {
         current: Box<TemplateRecord>,
         failed_on: Vec<i32>,
@@ -255,7 +254,7 @@ fn decide<R: ReadState>(
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
-    // Also accept a proxy of the running backend's cluster, since the template may have moved to another.
+    // Accept a proxy of the template's cluster, or of the running backend's, as the template may have moved.
     if !is_own_host || !(proxy.serves(&cluster) || is_held_in_cluster(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }
@@ -285,7 +284,7 @@ fn decide<R: ReadState>(
             return nowhere(NoRoute::Frozen);
         }
         Ok(StartDecision::Free(current)) => {
-            // Allow a retry on the same drone if the key can fall back to its previous version.
+            // Exclude no drone if the key can fall back to its previous template version.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
@@ -339,7 +338,6 @@ fn decide<R: ReadState>(
     Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))
 }
 
-/// Returns true if a backend of the proxy's cluster holds the key.
 fn is_held_in_cluster<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,
@@ -354,8 +352,8 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
     template.launch.options().files.as_ref().is_none_or(|files| proxy.can_hold(files.save))
 }
 
-/// Returns why a lookup should give up after the starts in `tried`. Only failures of the current `version`
-/// count, since it may work even if a trial version failed.
+/// Returns the reason, if any, to give up a lookup after the backend starts in `tried`. Repeated start
+/// failures count only for the current template `version`, which may work even if a trial version failed.
 fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
     // The proxy treats `Exited` like a refused connection, and retries requests that are safe to retry.

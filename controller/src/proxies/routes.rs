@@ -49,8 +49,8 @@ pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Bo
     loop {
         match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
-                // Refuse the route on other subdomains only if the cluster uses access tokens. Without them,
-                // namespaces are not separate tenants.
+                // Keep `exact_host`, which refuses the route on subdomains, only if access tokens are in use.
+                // Without access tokens, namespaces are not separate tenants that need protecting.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
                 return Ok(Ok(route));
             }

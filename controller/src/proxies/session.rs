@@ -71,7 +71,7 @@ pub struct ProxySession {
     withheld_warned_at: Option<Instant>,
     /// The lookups in progress, by token.
     lookups: HashMap<String, Lookup>,
-    /// Limits route lookups per host. A lookup outlives a cancelled request, so the proxy cannot limit them.
+    /// Limits route lookups per host. The proxy cannot do that, since lookups outlive cancelled requests.
     host_shares: Shares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
@@ -149,8 +149,8 @@ impl ProxySession {
             unknown_keep_alives: 0,
             certificate_requests: VecDeque::new(),
             is_certificate_in_flight: false,
-            // `FuturesUnordered` yields after polling all its futures, which wakes another thread. A dummy
-            // future that never wakes spares a lone save request that cost.
+            // Start with a future that never wakes. `FuturesUnordered` yields whenever it has polled all of
+            // its futures, so otherwise a lone save request would needlessly wake another thread.
             in_flight: FuturesUnordered::from_iter([pending().boxed()]),
             changed_backends: app.wakeups.changed_backends(),
             followed_until_ms: app.store.local().now_ms,
@@ -185,8 +185,8 @@ impl ProxySession {
         // Ignore other clusters' backends, whose networks may use the same addresses.
         let own = backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster));
         if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
-            // If two backends have one address, drop the older one's route only if its drone is gone.
-            // Otherwise a drone could hijack the address.
+            // Two backends have one address. Drop the older backend's route only if its drone is gone, so
+            // that a drone cannot cut off a live backend by reporting its address.
             let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
             if self.app.closed_sessions.contains(older.drone_id)
                 || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS

@@ -42,7 +42,8 @@ impl WriteHistory {
             if applied.cluster_time_ms == before.cluster_time_ms {
                 return;
             }
-            // Cluster time stands still without a leader, and jumps after a pause under the same leader.
+            // Measure the pause as real time minus the advance of cluster time, which stands still without a
+            // leader. Cluster time jumps after a pause under the same leader, so leave out those gaps.
             let advanced_ms = applied.cluster_time_ms.saturating_sub(before.cluster_time_ms);
             let served_ms = advanced_ms.saturating_sub(applied.gaps_ms.saturating_sub(before.gaps_ms));
             let elapsed_ms = u64::try_from((now - self.written_at).as_millis()).unwrap_or(u64::MAX);
@@ -73,8 +74,8 @@ impl SeenWrites {
         loop {
             polls.tick().await;
             let may_lag = self.0.lock().applied.is_none();
-            // Confirm the quorum with a read before proposing a tick. A partitioned leader would otherwise
-            // append an entry that hides the outage.
+            // Confirm the quorum with a read before proposing a no-op entry. Otherwise a partitioned leader
+            // would append that entry, which would hide the outage.
             if (may_lag || self.silence() >= PROBE_AFTER) && store.linearizable(PROBE_DEADLINE).await.is_err()
             {
                 continue;
@@ -97,7 +98,7 @@ impl SeenWrites {
     /// Returns the pauses seen here plus the `recorded` outages that this controller missed, newest first.
     pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
         let seen = &self.0.lock().pauses;
-        // Also match by wall-clock overlap, since the leader's end of an outage can be after the first write.
+        // Match pauses by wall clock too, since the leader may record an outage's end after the first write.
         let is_new = |outage: &&Outage| {
             !seen.iter().any(|(times, WritePause { ended_at, length_ms })| {
                 let overlaps = outage.from_wall_ms < *ended_at

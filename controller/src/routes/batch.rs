@@ -87,7 +87,7 @@ struct CallOutcome {
     replayed: bool,
     retry_after: Option<u64>,
     refusal: Option<ApiErrorKind>,
-    /// A lock acquisition by this call. If it is dropped before the batch responds, it frees its key.
+    /// The lock that this call acquired, if any. Dropping it before the batch responds frees the lock.
     attempt: Option<Attempt>,
 }
 

@@ -132,7 +132,7 @@ async fn finish_deletion(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let point = app.read_back().await?;
     let is_held = holder(&point, key)?.is_some_and(|holder| !is_files_lock(&holder));
     let has_files = point.view.files(key)?.is_some_and(|files| !files.is_deleted());
-    // If a concurrent deletion has finished and resumed the key, any files belong to a new key of this name.
+    // Delete files only while the key is suspended. A concurrent deletion may have freed its name for reuse.
     let is_suspended = point.view.key_rules(&key.namespace, &key.name)?.is_suspended;
     if is_held || (has_files && !is_suspended) {
         let message = "the key's backend has not ended yet, or the key was started or resumed meanwhile; \

@@ -45,7 +45,7 @@ pub struct Payload {
     /// Proves to the backend that a request came through a proxy.
     #[serde(rename = "s")]
     pub secret: String,
-    /// The [`holdfast_state::access::issuer_id`] of the caller's access token. Absent before version 0.4.
+    /// The [`holdfast_state::access::issuer_id`] of the caller's access token. `None` before release 0.4.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Expiry, in milliseconds of cluster time.

@@ -55,7 +55,7 @@ impl KeyToken {
     }
 }
 
-/// Returns the origin for a key's host. HTTP is used only below `localhost`, where `Secure` cookies work.
+/// Returns the origin for `host`. Uses HTTP only below `localhost`, where `Secure` cookies work without TLS.
 pub fn origin(host: &str) -> String {
     let is_plain = host_name(host).ends_with(".localhost") && host.contains(':') && !host.ends_with(":443");
     format!("{}://{host}", if is_plain { "http" } else { "https" })

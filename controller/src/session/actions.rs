@@ -53,7 +53,7 @@ impl Actions {
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        // A due action proves that this is the newest session. Otherwise, check whether it was replaced.
+        // Check if a newer session replaced this one. Skip that if actions are due: only the newest gets any.
         if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
             return Err(End::replaced());
         }
@@ -129,7 +129,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // The outbox is full. Leave the action to be resent later, since waiting would delay smaller ones.
+        // If the outbox is full, skip the action until it is resent, so that it does not delay smaller ones.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -245,7 +245,7 @@ impl Tracker {
         Ok(due)
     }
 
-    /// Forgets the sent actions that this page of due actions would contain if they were still due.
+    /// Forgets the sent actions that fall in the range of `page` but are not in it, and so are no longer due.
     fn forget_all_but(&mut self, page: &[DueAction], page_end: Option<At>) {
         let after = self.resend_after;
         let kept: BTreeSet<At> = page.iter().map(|a| (a.index, a.sub)).collect();
@@ -256,8 +256,8 @@ impl Tracker {
     }
 }
 
-/// Returns true if `action` may be resent on this session. Plane's drone may start a backend for every spawn
-/// it gets, so resending a spawn needs a log entry (`drones/registration.rs` in `holdfast-state`).
+/// Returns true if `action` may be resent on this session. A spawn for a Plane drone may not, since each copy
+/// could start a backend. Only a log entry reissues it (`drones/registration.rs` in `holdfast-state`).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
 }
@@ -268,8 +268,8 @@ pub fn message(
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
-    // Let a Holdfast drone report a backend as terminated if it never started it. A Plane drone cannot prove
-    // that it never started a backend.
+    // When terminating a backend that was never reported, send its token, so that a drone that never started
+    // it can report it as terminated. Skip Plane's drones, which cannot prove that they never started it.
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();

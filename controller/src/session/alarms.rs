@@ -127,8 +127,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// Builds the reply to a read or wait, and marks the alarm as read, which lets the backend change it. A
-    /// reply to a change must not mark it, or a retry of that change could end an unread alarm.
+    /// Returns `alarm` for a read or wait, and marks it as read, which allows the backend to change it. Never
+    /// use this to reply to a change: a retry of that change could then end an alarm that nobody has read.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

@@ -17,12 +17,12 @@ use holdfast_tables::StateError;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// Maximum queued pages. Holdfast drones send one at a time. A drone that sends ahead must send full pages.
+/// Maximum queued pages: a whole backend list in full pages. Holdfast's drones send only one at a time.
 const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
 pub struct BackendList {
-    /// The drone's IP address. It is cleared once the ports that proxies may still route to are looked up.
+    /// The IP address whose still-routed ports the drone asked for. Cleared once they are looked up.
     asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
     /// The comparison of the earlier pages with the state. `None` while a page is in flight.
@@ -60,7 +60,7 @@ impl BackendList {
 
     pub fn push(&mut self, page: BackendsPage) -> Result<(), End> {
         if self.has_last_page {
-            // Ignore a resent last page, which a drone repeats until the list takes effect.
+            // Ignore the page: the drone resends its last page until the list takes effect.
             return Ok(());
         }
         self.backends += page.backends.len();

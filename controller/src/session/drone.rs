@@ -23,9 +23,9 @@ pub struct Drone {
     pub is_admin: bool,
     /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
-    /// At most the ttl limit that the drone was told. If the limit is raised, the drone must register again.
+    /// The maximum ttl, read no later than the drone was told it. If it rises, the drone must register again.
     pub ceiling_ms: u64,
-    /// At most the format level at the drone's registration. If the level is raised, it must register again.
+    /// The format level, read no later than the registration. If it rises, the drone must register again.
     pub format_level: u32,
     /// Whether a renewal response may be split into several messages: true for drones with per-key leases.
     pub takes_parts: bool,

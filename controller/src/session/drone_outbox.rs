@@ -13,8 +13,8 @@ use tokio::sync::mpsc;
 const ALL_LANES_BYTES_MAX: usize = 6 * BUSY_BYTES;
 /// The drone counts as gone after this many one-second ticks in which it reads none of the queued messages.
 const STALLED_TICKS_MAX: u64 = 5;
-/// A stalled drone gets one more tick per this many bytes in flight, because it cannot answer a ping until it
-/// has read the whole message.
+/// The stall timeout grows by one tick per this many unconfirmed bytes, because a drone cannot answer a ping
+/// until it has read the whole message ahead of it.
 const BYTES_PER_TICK_MIN: u64 = 2 * 1024;
 
 #[derive(Debug)]

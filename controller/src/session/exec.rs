@@ -32,7 +32,7 @@ struct PendingQuery {
 #[derive(Debug, Default)]
 pub struct ExecQueries {
     waiting: PendingRequests<PendingQuery>,
-    /// Each command's first caller and last response time. A new session relearns them from clients' polls.
+    /// Who began each command, and when it last replied. After a reconnect, clients' polls refill this map.
     callers: BTreeMap<CommandName, (ExecCaller, Instant)>,
 }
 

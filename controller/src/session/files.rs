@@ -20,7 +20,7 @@ const KEY_BYTES: usize = 1024;
 
 pub struct Replied {
     reply: Numbered<Result<FilesReply, FilesFailure>>,
-    /// The jobs that are done if this query commits its save.
+    /// The ids of the pending jobs that are completed if the drone's query commits a save.
     jobs: Vec<u64>,
 }
 

@@ -75,8 +75,8 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
 /// How the recorded session of a drone's name relates to the session that is registering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PriorSession {
-    /// The name is free, or the same incarnation reconnects. Plane's drones send no incarnation and reconnect
-    /// while the old socket is open, so any two of them count as the same.
+    /// The name is free, or the same drone process is reconnecting. Any two Plane drones count as the same
+    /// process, since they send no process id, and reconnect while their old socket is still open.
     Own,
     /// Another drone process of this name has a session at this controller.
     Here,

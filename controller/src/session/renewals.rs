@@ -211,8 +211,8 @@ pub fn plan(
     }
 }
 
-/// Returns when to stop retrying: once the newest request's old lease has run out, or the soft deadline of
-/// its new lease would have passed.
+/// Returns when to stop retrying a renewal: when the newest request's current lease runs out, or when the
+/// renewed lease would already be past its soft deadline, whichever comes first.
 pub fn give_up_at(requests: &[Request], lease: &LeaseConfig) -> Option<Instant> {
     let rest_ms = lease.hard_terminate_ms.saturating_sub(lease.renew_ms).min(lease.soft_terminate_ms);
     requests.iter().map(|request| request.received).max()?.checked_add(Duration::from_millis(rest_ms))
@@ -237,7 +237,7 @@ pub fn answers(
     let mut outcomes = outcomes.iter().copied();
     for request in requests {
         let age = now.saturating_duration_since(request.received);
-        // Withhold a lease whose soft deadline has passed. The drone keeps its old deadlines.
+        // Do not send a lease that is already past its soft deadline. The drone then keeps its old lease.
         let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
             .keys

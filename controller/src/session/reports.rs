@@ -99,7 +99,7 @@ fn measure(app: &App, event: &BackendEvent) {
     }
 }
 
-/// Flattens `batch` to its states, in order, so that applying a backend's states writes its record once.
+/// Flattens `batch` to its states. A backend's states stay adjacent, so that its record is written once.
 pub fn reports(batch: &[BackendReport]) -> Vec<StateReport> {
     let mut all = Vec::with_capacity(batch.iter().map(BackendReport::state_count).sum());
     for report in batch {

@@ -42,13 +42,12 @@ const TICK: Duration = Duration::from_secs(1);
 const TICKS_PER_READ: u64 = 10;
 /// Sessions' timers fire in this many groups, to save thread wakeups. One big group would delay requests.
 const TICK_GROUPS: u32 = 20;
-/// The instant from which all sessions' timers count their ticks.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends nothing for this long, not even a pong, counts as gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Minimum silent ticks before a drone counts as gone. Time alone would mislead if this controller stalled.
 const SILENT_TICKS_MIN: u32 = 4;
-/// Ticks that a new session allows its drone for requesting due renewals, counting the tick at its start.
+/// Minimum ticks, counting the initial one, that a new session delays large spawns to let renewals go first.
 const FIRST_RENEWAL_TICKS: u64 = 3;
 /// How long proposals may keep failing without a leader before the drone is sent to another controller.
 const FAILING_MAX: Duration = Duration::from_secs(1);
@@ -61,8 +60,8 @@ const LAST_FRAMES_MAX: usize = 16_384;
 /// Maximum frames read in one turn of the loop, before their work is started.
 const FRAMES_PER_TURN_MAX: usize = 256;
 
-// A session with a busy outbox starts no new work. Check that the responses to all proposals in flight, plus
-// one turn's new and resent actions, still fit.
+// Check that an outbox that has just become busy still has room for the responses to all proposals in flight
+// and for one pass of new and resent actions. A busy session starts no other work.
 const _: () = assert!(
     BUSY_MESSAGES
         + renewals::IN_FLIGHT_MAX * RENEWALS_PER_ENTRY_MAX
@@ -308,7 +307,7 @@ impl Session {
                 self.drone.app.proposals.heartbeat(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
-            // Drop a renewal sent before the drone got the previous response: it is nearly always a retry.
+            // Drop the renewal if the previous response is still in transit: it is nearly always a retry.
             MessageFromDrone::RenewKeys(_) if self.drone.outbox.is_jammed() => {}
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
             MessageFromDrone::BackendEvent(event) => self.queue_report(event.into()),

@@ -36,7 +36,7 @@ impl SpawnContext {
     }
 }
 
-/// Returns the origins of the key's host names and key URLs, or else that of the URL that a connect returns.
+/// Returns the origins of the key's host names and key URLs. Without any, returns the connect URL's origin.
 fn visitor_origins<R: ReadState>(
     view: &View<R>,
     names: &ClusterNames,

@@ -25,8 +25,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 const CONFIG_VARIABLE: &str = "HOLDFAST_CONTROLLER_CONFIG";
-/// A file that marks a data directory as first used with `--auth owner`, which then stays the default.
-/// Without the file the default is `none`, since other users may depend on an older controller.
+/// A file that marks a data directory as first used with `--auth owner`, which then stays the default. An
+/// existing directory without it defaults to `none`, so that an upgrade does not lock out other users.
 pub const OWNER_MARK: &str = "auth-owner";
 /// Allowed election timeouts. With a shorter one, a slow disk would look like a dead leader.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=60_000;

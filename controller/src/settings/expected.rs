@@ -50,7 +50,7 @@ impl Members {
         self.0.keys().next().copied().unwrap_or_default()
     }
 
-    /// Formats the members for `cluster init`. An id is included only if it differs from the position.
+    /// Formats the members for `cluster init`, as `ID=ADDR`, or just `ADDR` if the id equals its position.
     pub fn for_init(&self) -> Vec<String> {
         let member = |(place, (id, addr)): (u64, (&u64, &String))| match place == *id {
             true => addr.clone(),

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The cluster's names and stores from the shared settings. The default maps every name to itself.
+/// The cluster's domains and stores, from the shared settings. The default value has no domain aliases.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNames {
     pub version: SettingsVersion,

@@ -18,7 +18,7 @@ pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
     AlarmInfo { at: rfc3339(alarm.at_ms), due, template: alarm.template, awaits_save: false }
 }
 
-/// Returns the key's alarm for display, or else its ended alarm that still waits for a save.
+/// Describes the key's alarm. Without one, describes any ended alarm that still waits for a save of files.
 pub fn shown_alarm<R: ReadState>(
     view: &View<R>,
     namespace: &str,
@@ -53,7 +53,7 @@ pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Fa
     Ok(at_ms)
 }
 
-/// Rings one batch of due alarms, and waits until that is applied here. Costs one row's read if none is due.
+/// Fires one batch of due alarms, and waits until this replica has applied that. Cheap if none is due.
 pub async fn ring(app: &App) {
     let ring = async {
         let wall_ms = WallTime::now().wall_ms();

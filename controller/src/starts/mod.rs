@@ -37,8 +37,8 @@ use tokio::time::MissedTickBehavior;
 use unsaved_alarms::keep_settling;
 
 pub const START_INTERVAL: Duration = Duration::from_millis(100);
-/// The shorter interval used while keys with due alarms wait for starts in flight. Otherwise even a fast
-/// drone would get at most [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
+/// The start loop's interval while keys with due alarms are held back by the limit on starts in flight. It is
+/// short, or even a fast drone would get only [`STARTS_PER_DRONE_MAX`] starts per [`START_INTERVAL`].
 const HURRIED_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum starts per pass of the leader's loop. This leaves half of the proposal queue to clients' connects.
 const STARTS_PER_PASS_MAX: usize = 128;
@@ -103,8 +103,8 @@ pub struct Placer<'a, R: ReadState, F> {
 }
 
 impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
-    /// Chooses the version and the drones for a start of a free key. Does not use a version on trial if no
-    /// drone can take it, unless the start only waits for the final save of the key's files.
+    /// Chooses the template version and the drones for starting a free key. Prefers a version on trial,
+    /// provided that a drone can run it now, or will once the final save of the key's files is done.
     pub fn place(
         &self,
         key: &KeyConfig,
@@ -200,7 +200,7 @@ fn in_flight<R: ReadState>(
 #[derive(Debug, Default)]
 pub struct StartLoop {
     started: Vec<KeyConfig>,
-    /// By queue and template: the cursor of [`KeptFiles::next_due`], and the state for namespace fairness.
+    /// Per queue and template: where the scan for due keys resumes, and the namespaces' round-robin state.
     cursors: BTreeMap<(StartQueue, String), (Vec<u8>, NamespaceTurns)>,
     is_hurried: bool,
 }
@@ -247,12 +247,12 @@ pub fn due_starts<R: ReadState>(
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
-                // Propose the doomed start, so that `apply` defers the key until the next version.
+                // Propose the start although it will fail, so that the key is deferred to a new version.
                 if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;
                 }
-                // Skip the template's other keys. Unless they have files, they would find no drone either.
+                // Skip the template's other keys if it has no files: they would find no drone either.
                 if files.is_none() {
                     break;
                 }

@@ -33,7 +33,7 @@ pub struct NamespaceTurns {
 }
 
 impl NamespaceTurns {
-    /// Returns up to `limit` due keys from the queue's `front` and its `rest`, round-robin by namespace.
+    /// Returns up to `limit` due keys, round-robin by namespace, from the `front` and `rest` of a queue.
     pub fn mix<R: ReadState>(
         &mut self,
         view: &View<R>,

@@ -20,7 +20,7 @@ pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
 /// How many ended alarms that await a save one scan examines at most. The next scan continues after them.
 const EXAMINED_MAX: usize = 4096;
 const PROPOSALS_MAX: usize = 64;
-/// Delay between an alarm's end and requesting a save. A one-off job exits meanwhile, which causes a save.
+/// Delay from an alarm's end to requesting a save, so that a one-off job can first exit and save by itself.
 const SAVE_DELAY_MS: u64 = 1_000;
 /// Maximum number of keys whose files are being saved at once, to finish their alarms.
 const SAVES_MAX: usize = 1024;
@@ -30,7 +30,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Settlement {
     pub key: KeyConfig,
-    /// The token of a running backend that must be saved first, and the log index at which the alarm ended.
+    /// Set if a running backend must save first: its fencing token, and the log index of the alarm's end.
     pub save: Option<(u64, u64)>,
 }
 

@@ -4,8 +4,8 @@
 //!   session ──push──▶ [ waiting ] ──flush──▶ (channel) ──▶ writer ═══▶ socket
 //! ```
 //!
-//! One log entry can produce thousands of responses at once, far more than the channel holds. Exceeding the
-//! bound ends the session, which cannot happen if it respects [`Outbox::is_busy`].
+//! One log entry can produce thousands of responses at once, far more than the channel holds. An overflow of
+//! the outbox ends the session, which avoids that by starting no work while [`Outbox::is_busy`].
 
 use super::end::End;
 use axum::extract::ws::Message;

@@ -51,7 +51,7 @@ impl Mobility {
     }
 }
 
-/// Returns what the start would need once the key's files are saved, or `None` if changing drones is risky.
+/// Returns `need` as it will be once the key's files are saved, or `None` if changing drones is risky.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;

@@ -121,7 +121,7 @@ impl CertificateFacts {
         })
     }
 
-    /// Returns true if `name` is an unused name of a former domain. Nobody can remove it, so it is no fault.
+    /// Returns true for an unused name of a former domain. Nobody can remove it, so its faults are ignored.
     fn is_abandoned(&self, name: &str) -> bool {
         self.former_names.iter().any(|former| former == name)
             && !self.hosts.iter().any(|host| covering_wildcard(host) == name)
@@ -173,7 +173,7 @@ impl CertificateFacts {
         (!unfed.is_empty() && !self.stored.is_empty()).then_some(note)
     }
 
-    /// Notes proxies whose `--tls-cert` overrides an ACME certificate, since certificate listings omit that.
+    /// Notes proxies that serve their `--tls-cert` in place of an ACME certificate, which no listing shows.
     fn overridden(&self) -> Option<Finding> {
         let has =
             |name: &str, source| self.stored_for(name).any(|it| it.source == source && self.is_usable(it));

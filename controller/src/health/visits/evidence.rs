@@ -164,8 +164,8 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
     format!("on {}: {}", backend.drone.name, printable(cause))
 }
 
-/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Ignores
-/// failed connections to an ended backend, since the key's next backend would never clear them.
+/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Failed
+/// connections to an ended backend are ignored, since its successor's requests would never clear them.
 fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
     if failure.step == DeliveryStep::Response && backend.has_failed() {
         return Some(on_drone(backend, &backend.cause_of_end()));
@@ -200,7 +200,7 @@ fn why_no_route(
             return keeps_recurring(failure).then(|| (KeyFault::Unplaced, failure.cause.clone()));
         }
         Some(last) if last.ended_by_itself() || until_failure_ms(last.history.last()?) < LASTING_MS => last,
-        // No backend was started for the key, and its visitors give up before the proxy learns why.
+        // Report that no backend was started. Visitors gave up before the proxy could learn the cause.
         _ => {
             return keeps_recurring(failure)
                 .then(|| (KeyFault::Unplaced, "no backend is started".to_owned()));

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Between checks of proxies' reports, sleep this multiple of the last check's time, up to [`PAUSE_MAX`].
+/// The pause after each check of proxies' reports is this many times its duration, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Minimum number of failing keys that makes a problem of the cluster.
 const KEYS_MIN: usize = 2;
-/// This many failing keys of a template are a problem whatever their share: a proxy reports at most 64.
+/// A template with this many failing keys is a problem even if most keys work. A proxy reports at most 64.
 const KEYS_MAX: usize = 50;
 
 /// Judges the failed visits of all `members`, regardless of their order.

@@ -123,7 +123,7 @@ impl FromRequestParts<App> for DroneReader {
         let caller = Caller::from_request_parts(parts, app).await?;
         let Ok(Clients(mut client)) = Clients::from_request_parts(parts, app).await;
         if caller.token().is_none() && was_forwarded(&parts.headers) {
-            // A forwarded request has a controller's address, so apply no per-client limit.
+            // Apply no per-client limit to a forwarded request, whose source address is another controller's.
             client = None;
         }
         Ok(Self { app: app.clone(), caller, client, uri: parts.uri.clone(), headers: parts.headers.clone() })

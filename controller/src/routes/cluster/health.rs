@@ -100,7 +100,7 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-/// Judges the members. Also returns `point`, unless writes fail: every drone would then look silent in it.
+/// Judges the members. Passes `point` back unless writes fail, which would make all drones look silent.
 fn judge_members(
     app: &App,
     own: ClusterInfo,

@@ -39,7 +39,7 @@ use utoipa::openapi::Type;
 
 /// How long a scrape waits for the state. If the disk is stuck, the other metrics are still shown.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
-/// A scrape reads the ttls of at most this many backends on silent drones. The rest count with the default.
+/// Maximum backends of silent drones whose ttl a scrape reads. Others are assumed to have the default ttl.
 const TTLS_READ_MAX: usize = 10_000;
 
 #[derive(Debug)]

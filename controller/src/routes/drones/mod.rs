@@ -41,7 +41,7 @@ fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
     is_eligible(&undrained, now_ms, demand, None).is_some()
 }
 
-/// Returns what the key ttl demands of a drone, such as a recent heartbeat, or defaults without a cluster.
+/// Returns the requirements on drones, such as heartbeat age. Uses defaults until the cluster is formed.
 pub fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
     Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
@@ -60,7 +60,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores)
             plane_version: drone.session.version,
             plane_hash: drone.session.git_hash,
             controller: App::controller_name(drone.session.controller),
-            // Report the age of the drone's heartbeat, since controllers record no heartbeats of their own.
+            // Use the age of the drone's heartbeat here, since controllers record none of their own.
             controller_heartbeat_age: age_s,
         },
     }
@@ -318,7 +318,7 @@ async fn declare_lost(
         }
     };
     silence::confirm(app, &cluster, &drone, &incarnation, write.idempotency.as_ref()).await?;
-    // Only the first proposal carries the idempotency key. A retry replays it, and then proposes the rest.
+    // Send the idempotency key only with the first proposal, so that a retry replays it and then continues.
     let mut idempotency = write.idempotency;
     let mut any_updated = false;
     let mut any_replayed = false;
@@ -339,8 +339,8 @@ async fn declare_lost(
     }
 }
 
-/// Returns true if the drone process `incarnation` is recorded as lost. If not, a retried request concerns an
-/// earlier drone of that name, whose keys were all freed before the name was reused.
+/// Returns true if the drone process `incarnation` is recorded as lost. For a retried request, false means
+/// that a new drone has since taken the name, which is possible only after all the old keys were freed.
 async fn is_lost(app: &App, cluster: &str, drone: &str, incarnation: &str) -> Result<bool, Failure> {
     let point = app.read(Consistency::Linearizable).await?;
     Ok(point.view.lost_drone(cluster, drone)?.is_some_and(|lost| lost.names(incarnation)))

@@ -16,7 +16,7 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(200);
 /// A heartbeat recorded this soon after a request to declare its drone lost may predate the request.
 const IN_FLIGHT_MS: u64 = 500;
-/// Longest wait for a drone to fall silent. It is below a client's timeout, but too short for Plane's drones.
+/// Longest wait for a drone to fall silent. Fits a client's timeout, but Plane's drones take longer.
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) async fn confirm(
         let view = &point.view;
         let is_replay = idempotency.map_or(Ok(None), |it| view.idempotency(&it.key))?.is_some();
         let drone = view.drone_by_name(cluster, name)?.filter(|(_, drone)| drone.incarnation == incarnation);
-        // Skip the check if the request is a retry or names another drone process: it then changes nothing.
+        // Skip the heartbeat check for a retry, or if the drone has restarted: the request changes nothing.
         let Some((_, drone)) = drone.filter(|_| !is_replay) else { return Ok(()) };
         if view.is_declared_lost(&drone)? {
             return Ok(());

@@ -106,7 +106,7 @@ async fn give(app: &App, caller: &Caller, key: KeyConfig, template: String) -> R
     info(&app.read_back().await?, key)
 }
 
-/// Retains the key's latest save, which a few more writes would otherwise push out of the history.
+/// Pins the key's latest save, so that later saves do not push it out of the history.
 async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let record = record_of(app, key).await?;
     let view = app.store.local().view;
@@ -157,7 +157,7 @@ async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Js
     let record = record_of(&app, &from).await?;
     // Check access again, since another template may have started the key during the save.
     check_template(&app.store.local().view, &caller, &from, record.checkpoints.template.as_deref())?;
-    // If the store was taken over since the record was written, ask the store for the last save.
+    // Ask the store for the last save if the key's record predates a take-over, and so may be outdated.
     let last = match chosen {
         None if !record.is_current(epoch) => {
             drones.run(&app, &FilesJob::History { key: from.clone() }).await?.first().copied()

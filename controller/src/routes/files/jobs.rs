@@ -192,11 +192,11 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
         Ok(Some(Ok(_))) => {
             let after = info(&app.read_back().await?, key)?;
-            // Check the new state, since a start can cancel the save of a backend that has ended.
+            // Confirm that a stopped key is now `Saved`, since a new start can cancel its final save.
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
-        // The save is still running. Report that as an error, since the state `Running` would not show it.
+        // On a timeout, fail for a running key, whose state would not show that the save is unfinished.
         Err(_) => match info(&app.read_back().await?, key)? {
             FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
                 ApiErrorKind::OutcomeUnknown,
@@ -255,7 +255,7 @@ async fn replace_by_drone(
 }
 
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // Let any final save finish first. After the deletion it would upload everything, only to be refused.
+    // Finish any final save first. After the deletion, it would upload all files and then be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;

@@ -164,7 +164,7 @@ async fn get(
 ) -> Result<Response, Failure> {
     let (folder, name) = object(&caller, &query)?;
     let mut range = range(&query)?;
-    // Clients ask for megabytes of a manifest that is usually small. Check its size before a large read.
+    // Shrink a large range if the object is small, like most manifests, so that this is no bulk read.
     if is_bulk_read(range.as_ref())
         && let Some(found) = app.copies.get(folder.clone(), name.clone(), Some(0..0)).await?
         && found.size <= SMALL_BYTES_MAX as u64
@@ -266,8 +266,8 @@ async fn check_code_deletion(app: &App, template: &str, name: &str) -> Result<()
     Err(Failure::forbidden("only an administrator can change a template's code"))
 }
 
-/// Authorises a write to the built-in store. A drone may claim the store for epoch 1, write once the cluster
-/// owns it, and upload saves after a restore. Administrators may also write for a take-over or move.
+/// Authorises a write to the built-in store. A drone may make the first claim (epoch 1), write once the
+/// cluster owns the store, and upload saves after a restore. Admins may also write for a take-over or move.
 async fn check_write(app: &App, caller: &Caller, folder: &Folder, name: &str) -> Result<(), Failure> {
     let is_admin = caller.is_admin();
     if let Folder::Key { namespace, name: template } = folder

@@ -99,7 +99,7 @@ async fn wake(
         earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
     let answer = app.propose(command, write.idempotency).await?;
-    // For a retried request, report the stored alarm. The retry has computed a later time from `in_seconds`.
+    // On a retry, report the stored alarm, since the time computed from `in_seconds` is now later.
     let unchanged = match answer.outcome.reply()? {
         Ok(Changed(_)) if answer.replayed || is_same => earlier,
         Ok(Changed(_)) => None,

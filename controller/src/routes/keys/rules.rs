@@ -105,7 +105,7 @@ async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated
     let connector = caller.token().filter(|token| token.grant.role != AccessRole::Admin);
     let issuer = connector.map(|token| issuer_id(&token.digest).to_owned());
     let view = app.read(Consistency::Linearizable).await?.view;
-    // Skip this check for callers restricted to templates: a backend with a static token has no template.
+    // Refuse if the backend has a static token, unless the caller is limited to templates and cannot see it.
     if caller.may_use(None)
         && let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
         && view

@@ -32,8 +32,8 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
-/// How often a watch sends its position, so that a client of quiet keys can resume there despite many other
-/// events. It also keeps the connection alive.
+/// How often a watch sends its position. This keeps the connection alive, and lets a client whose keys rarely
+/// change resume from a recent position, after older events have been overwritten.
 const POSITION_EVERY: Duration = Duration::from_secs(5);
 
 struct Watch {
@@ -50,7 +50,7 @@ struct Watch {
 enum Sent {
     Event(Arc<FeedEvent>),
     Position(KeyPosition),
-    /// Ends the watch, with a reason for humans. A program reconnects, and then gets an HTTP status.
+    /// Ends the watch, with a human-readable reason. Programs learn the cause as an HTTP status on reconnect.
     End(&'static str),
 }
 
@@ -114,7 +114,7 @@ impl Watch {
     }
 }
 
-/// Returns true if `event` is about a backend. Only acquisitions name one, so also match fencing tokens.
+/// Returns true if `event` is about a backend. Events that name none are matched by fencing token.
 fn is_of_backend(app: &App, event: &FeedEvent) -> bool {
     let FeedEvent::Key(KeyEvent { namespace, name, token, backend, .. }) = event else { return true };
     let key = KeyConfig { namespace: namespace.clone(), name: name.clone(), tag: String::new() };

@@ -51,7 +51,7 @@ pub fn claim_proposal(
 
 pub struct ClaimAnswer {
     pub answer: Answer,
-    /// A time no later than the start of the lease.
+    /// When the lock was requested. Its lease starts no earlier than this.
     pub asked: Instant,
 }
 
@@ -70,7 +70,7 @@ pub struct Attempt {
     pub(super) proposal: Proposal,
     /// Whether the claim id is random, because the request named neither a claim id nor an `Idempotency-Key`.
     pub(super) has_random_claim: bool,
-    /// Set while the leader may propose this lock request right after the current holder's release.
+    /// Receives the proposal if the leader proposes this lock request along with the holder's release.
     offered: Option<oneshot::Receiver<ProposedClaim>>,
     /// The pending proposal for the lock. It outlives the request, so that freeing the lock can wait for it.
     in_flight: Option<InFlightClaim>,
@@ -93,14 +93,14 @@ impl Attempt {
         }
     }
 
-    /// Proposes the lock request, unless the leader has done so by [`Self::offer`], and awaits the answer.
+    /// Proposes the lock request and awaits the answer. Reuses a proposal made through [`Self::offer`].
     pub(super) async fn propose(&mut self) -> Result<ClaimAnswer, Failure> {
         self.retract();
         let claim = self.in_flight.take().unwrap_or_else(|| self.claim(None));
         self.run(claim).await
     }
 
-    /// Awaits `claim`. If the request is cancelled first, the claim continues in the background.
+    /// Awaits the lock proposal `claim`. If the HTTP request is cancelled, the proposal keeps running.
     pub(super) async fn run(&mut self, claim: InFlightClaim) -> Result<ClaimAnswer, Failure> {
         let answer = self.in_flight.insert(claim).await;
         self.in_flight = None;
@@ -143,7 +143,7 @@ impl Attempt {
         self.in_flight = Some(self.claim(proposed));
     }
 
-    /// Takes back [`Self::offer`]. Returns false if the lock request is in flight or may hold the key.
+    /// Cancels [`Self::offer`]. Returns false if the lock request is already in flight or may hold the key.
     pub(super) fn retract(&mut self) -> bool {
         if let Some(mut offered) = self.offered.take() {
             offered.close();
@@ -157,16 +157,16 @@ impl Attempt {
         self.may_hold = false;
     }
 
-    /// Withdraws the attempt, and continues under a new attempt id. A leader may apply the withdrawal at any
-    /// later time, and it must not free a key that this request acquires afterwards (invariant 1).
+    /// Withdraws this attempt, and switches to a new attempt id. The withdrawal may be applied arbitrarily
+    /// late, and the new id keeps it from freeing a lock that this request acquires afterwards (invariant 1).
     pub(super) fn restart(&mut self) {
         self.withdraw(Vec::new());
         if let Command::Claim { claim, attempt, .. } | Command::ClaimManaged { claim, attempt, .. } =
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Replace a random claim id too. If it were reused, it could renew the old attempt's lock. Only a
-            // withdrawal by claim id would then free that lock, and the caller does not know the id.
+            // Also replace the claim id if it was random. A reused id could renew the old attempt's lock,
+            // which only a withdrawal by claim id could then free, and the caller does not know that id.
             if self.has_random_claim {
                 *claim = rand::random();
             }

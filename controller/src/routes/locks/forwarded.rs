@@ -64,7 +64,7 @@ struct ForwardedWait {
 /// The leader's reply about a lock wait. An empty response instead means that the outcome is unknown.
 #[derive(Encode, Decode)]
 enum WaitReply {
-    /// The claim was proposed `waited` after the leader had received it.
+    /// The answer to the lock request, which was queued at the leader for `waited` before its proposal.
     Answered {
         answer: Box<Answer>,
         waited: Duration,

@@ -66,7 +66,7 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Sums the key's waiters at all members that answer. A follower has its own if it cannot reach the leader.
+/// Sums the key's waiters over all responding members: a follower cut off from the leader queues its own.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

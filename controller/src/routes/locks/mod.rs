@@ -166,7 +166,7 @@ async fn begin(
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
-    // Keep `lock` tokens off a sleeping application's key, which a lock would stop from starting.
+    // Refuse `lock` tokens a key that backends use, since a lock would keep a stopped backend from starting.
     if caller.is_for_locks() && is_for_backends(app, &key)? {
         return Err(Caller::no_backends());
     }
@@ -205,13 +205,13 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 
 /// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // On a follower, which may not have applied the lock's last release, a call that cannot queue must try.
+    // Always try on a follower if the call cannot queue, since the follower may not know of a release yet.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
     is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
 }
 
-/// Proposes the claim, queueing while the key is held. Only a log entry can refuse the request, since the
-/// local queue and state may be stale (invariant 8).
+/// Proposes the lock request, and queues while the key is held. Never refuses a request without proposing it,
+/// since the local queue and state may be stale (invariant 8).
 async fn take_lock(
     app: &App,
     attempt: &mut Attempt,
@@ -231,7 +231,7 @@ async fn take_lock(
             return Err(Failure::would_wait());
         };
         let result = match answer.outcome.reply()? {
-            // Renew a grant that was replayed for a retry, since it may be about to expire or be withdrawn.
+            // Renew the lock if a retry got a replayed grant, which may be about to expire or be withdrawn.
             Ok(Grant { token, .. }) if answer.replayed => {
                 let KeyConfig { namespace, name, .. } = attempt.key.clone();
                 let held = LockToken { namespace, name, token };

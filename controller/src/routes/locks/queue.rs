@@ -1,8 +1,8 @@
 //! Waits for a key in this controller's queue.
 //!
-//! The first waiter's claim goes into the log with the release of the key (`NextClaim`). If the key becomes
-//! free in another way, the waiter proposes the claim itself. The local state may be stale, so it only
-//! decides when to propose. A wait that times out therefore also proposes its claim once (invariant 8).
+//! The first waiter's lock request is proposed together with the key's release (`NextClaim`). If the key is
+//! freed in another way, the waiter proposes the request itself. The local state may be stale, so it never
+//! decides a refusal: even a wait that times out proposes its request once (invariant 8).
 
 use super::attempt::{Attempt, ClaimAnswer};
 use crate::app::App;
@@ -59,8 +59,8 @@ pub async fn wait_here(
     let mut freed =
         app.wakeups.subscribe(Topic::Key { namespace: key.namespace.clone(), name: key.name.clone() });
     let mut until = pin!(until);
-    // After a refusal, wait until the key changes. Between two backends, a kept-running key looks free
-    // although claims on it are refused.
+    // After a refusal, wait for a change of the key before retrying. A kept-running key looks free between
+    // two of its backends, but cannot be locked.
     let mut was_refused = false;
     loop {
         ticket.offer(attempt.offer());

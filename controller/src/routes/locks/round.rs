@@ -19,7 +19,7 @@ use holdfast_keys::{Grant, LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::log::{Command, RenewalPlan};
 use std::collections::BTreeMap;
 
-/// Maximum concurrent renewals of single locks, which are needed for locks in another renewal round.
+/// Maximum concurrent one-by-one renewals, the fallback for locks that belong to another renewal batch.
 const SINGLE_RENEWALS_MAX: usize = 32;
 
 pub fn route() -> Route {

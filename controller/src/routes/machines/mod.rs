@@ -89,7 +89,7 @@ async fn remove(app: &App, digest: String, machine: &MachineRecord, how: Removal
         let removed = app.store.change_members(MemberChange::Remove { id: member.id }, ORDER_DEADLINE).await;
         removed.map_err(|error| explained(app, error))?;
     }
-    // Drain the drone, so that it is not reported as missing. A new machine of this name undoes that.
+    // Drain the machine's drone, so that it is not reported as missing. Rejoining under its name undoes this.
     if let Some(drone) = machine.drone()
         && app.store.local().view.drone_by_name(&machine.cluster, &drone)?.is_some_and(|(_, it)| !it.draining)
     {

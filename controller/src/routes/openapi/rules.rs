@@ -148,7 +148,7 @@ pub fn add_to_types(components: &mut Components) {
     }
 }
 
-/// Five routes use different fields of `FilesRequest`, so each gets its own body schema.
+/// Adds a body schema for each of the five routes that use different fields of `FilesRequest`.
 pub fn add_files_bodies(paths: &mut Paths, components: &mut Components) {
     let shared = object_named(components, "FilesRequest");
     let mut add = |action: &str, name: &str, fields: &[&str], rules: Value| {

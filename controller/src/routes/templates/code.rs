@@ -126,7 +126,7 @@ async fn begin(
     view.files_store(store)?.ok_or_else(|| unavailable(&unclaimed_message(store)))?;
     let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
     let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
-    // Reuse the last upload only if it is pinned and of this store epoch. Otherwise it may have been deleted.
+    // Reuse the last upload only if it is pinned and from this store epoch, or it may have been deleted.
     let is_pinned = record.head_id().is_some_and(|head| record.checkpoints.ids().contains(&head));
     Ok(Json(CodeUpload {
         id: SaveId::next(Generation { epoch, token }, None, WallTime::now().wall_ms()),

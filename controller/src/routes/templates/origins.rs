@@ -32,7 +32,7 @@ fn normalise(text: &str) -> Result<String, Failure> {
         None => {
             refused("which is not an exact origin such as https://app.example.com or http://localhost:3000")
         }
-        // Reject any host shaped like a key's, since `check_domain` cannot know future key domains.
+        // Reject hosts that look like a key URL's under any domain, since key domains may be added later.
         Some((_, host)) if is_key_host(host, "") => refused("which has the form of a key's own origin"),
         Some((url, _)) => Ok(url.origin().ascii_serialization()),
     }

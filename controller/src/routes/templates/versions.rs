@@ -105,7 +105,7 @@ async fn history(
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
     let view = app.read(query.consistency()?).await?.view;
-    // The state can change between reads. Read the trial first: if it has ended, the versions show that.
+    // Read the trial before the versions, so that a trial that ends between the reads shows in the versions.
     let trial = view.trial(&name)?;
     let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
     let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
@@ -200,7 +200,7 @@ fn proven_contents(versions: &[(u64, TemplateVersion)]) -> Vec<Value> {
     proven.map(|(_, stored)| content(&stored.template)).collect()
 }
 
-/// Returns the newest released version that differs from `current` and from later rolled-back versions.
+/// Returns the rollback target: the newest released version unlike `current` and any newer rolled-back one.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
     let mut left = vec![content(&current.template)];
