@@ -27,7 +27,7 @@ pub struct StoreConfig {
     pub key_events_kept: u32,
     /// Time without a leader's message after which a follower asks for an election, in milliseconds.
     pub election_timeout_ms: u64,
-    /// Log entries between snapshots.
+    /// The number of log entries after which the replica takes a new snapshot.
     pub snapshot_every: u64,
     /// Disk space to keep free. With less free space, this replica does not lead.
     pub disk_reserve_bytes: u64,
@@ -176,7 +176,6 @@ impl MemberError {
     }
 }
 
-/// The reason why a proposal got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Certainly not done: no leader was found before the deadline. Try again.
@@ -212,8 +211,8 @@ pub enum ReadError {
     Stopped(String),
 }
 
-/// A view of the state, with the time, term and log index at which it was obtained. The view is no snapshot:
-/// each read sees the latest applied entry.
+/// A view of the state, with the time, term and log index at which it was obtained. The view is not frozen:
+/// each read through it sees the latest applied entry.
 pub struct ReadPoint {
     pub view: View<StateHandle>,
     /// Cluster time of the read in milliseconds: the leader's live clock for a linearizable read, that of the last
@@ -293,7 +292,7 @@ impl ChecksumState {
     }
 }
 
-/// A controller of another cluster, which a restore has left running beside this one.
+/// A controller of another running cluster that was restored from this one's backup, or vice versa.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OtherCluster {
     pub cluster_id: String,

@@ -76,8 +76,8 @@ impl Store {
     }
 }
 
-/// Backs up a stopped replica as if its whole log were committed, without modifying it. The header names
-/// member 0. Returns a warning if some entries could not be applied.
+/// Backs up a stopped replica as if its whole log were committed, without modifying the replica. The backup's
+/// header gives 0 as the member id. Returns a warning if some entries could not be applied.
 pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Option<String>> {
     let root = data_dir.join("state");
     if !root.try_exists()? {
@@ -88,7 +88,7 @@ pub fn export_state(data_dir: &Path, to: &mut dyn io::Write) -> io::Result<Optio
         let (applied, membership) = frozen.applied().map_err(io::Error::other)?;
         let Replayed { txn, last, memberships, left_out } = replay(frozen, applied, &data_dir.join("log"));
         let mut header = header(&txn, last, &membership, 0).map_err(io::Error::other)?;
-        // Keep members whose removal may be uncommitted: a restore checks that all members are down.
+        // Keep removed members listed: the removal may be uncommitted, and a restore checks they are down.
         for later in &memberships {
             header.members.extend(later.nodes().map(|(id, node)| (*id, node.peer_addr.clone())));
             header.voters = later.voter_ids().collect();

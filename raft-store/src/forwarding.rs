@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-/// The timeout for handing a released lock to its next waiter. The release may have used up its own timeout.
+/// The timeout for acquiring a released lock for its next waiter. The release's own timeout may be used up.
 const NEXT_CLAIM_DEADLINE: Duration = Duration::from_secs(5);
 /// The backoff between attempts to reach a leader. A leader change refuses requests for a few milliseconds.
 const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
@@ -46,7 +46,6 @@ impl LeaderSearch {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// Returns the id of the leader that this replica currently knows.
     pub fn known(&mut self) -> Option<u64> {
         self.leader.borrow_and_update().as_ref().map(|leader| leader.id)
     }
@@ -75,8 +74,8 @@ pub fn refused(replica: &Replica, refusal: Refusal) -> Answer {
     }
 }
 
-/// Returns an error if this replica's disk is full or stuck and waiting for another leader is futile: no one
-/// has taken over within a leader lease, or no time is `left`.
+/// Returns an error message if this replica's disk is full or stuck, and waiting for another leader is
+/// futile: either no time is `left`, or no other member has taken over within a leader lease.
 pub fn unfit_disk_error(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
     let leads = replica.election.leader() == Some(replica.id());
@@ -157,7 +156,7 @@ async fn propose_here(
     .await
 }
 
-/// If `command` releases a lock that a program waits for, returns the entry that acquires it for the waiter.
+/// If `command` releases a lock that a client waits for, returns a log entry that acquires it for the client.
 fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     let NextClaim { proposal, proposed } = replica.next_claims.get()?(command)?;
     if replica.checksums.refusal().is_some() {
@@ -173,7 +172,7 @@ fn next_waiter_claim(replica: &Replica, command: &Command) -> Option<Queued> {
     };
     proposed.send(ProposedClaim { at: Instant::now(), answer: answer.boxed() }).ok()?;
     let entry = Proposed::new(replica.encode(&proposal), replica.stamper.clone(), None);
-    // The next waiter's log entry skips admission control: there is only one per admitted release.
+    // Take no admission slot for this entry: there is at most one per release, which was admitted itself.
     Some((entry, Responder { result, until_commit: None, _slot: None }))
 }
 
@@ -201,7 +200,7 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
 }
 
 pub async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
-    // A read makes openraft send heartbeats, which a leader that is stepping down must not do.
+    // Refuse reads while stepping down as leader, because a read would make openraft send heartbeats.
     let leads = replica.election.leader() == Some(replica.id());
     if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;

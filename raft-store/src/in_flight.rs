@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Each lane's memory for pending proposals. Actual use may be fourfold, as each is copied up to three times.
+/// The memory limit of each lane's pending proposals. Copies of them can make actual use four times as high.
 const MEMORY_KIB: [u32; 5] = [32 << 10, 8 << 10, 32 << 10, 8 << 10, 48 << 10];
 
 type Leader = watch::Receiver<Option<LeaderInfo>>;
@@ -26,7 +26,7 @@ pub struct InFlight {
     /// Limits, per lane, the bytes forwarded to the leader, so that one lane cannot flood their connection.
     forwarded: Budget,
     own_requests: Pace,
-    /// Throttles proposals from followers, since they also cause work for the drones connected to the leader.
+    /// Throttles forwarded proposals, because they also cause work for the drones connected to this leader.
     requests_of_peers: Pace,
 }
 
@@ -87,7 +87,7 @@ impl Admitted<'_> {
         let began = tokio::time::Instant::now();
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
         let taken = async {
-            // Do not throttle a batch's proposals: it was throttled as a whole, and a wait would split it.
+            // Skip throttling within a batch of proposals: it was throttled as a whole and must not split.
             if from == to && self.lane == Lane::Requests && !is_gathering() {
                 self.pace.begin().await;
             }

@@ -36,7 +36,7 @@ pub type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub struct AppliedTo {
     pub index: u64,
     pub cluster_time_ms: u64,
-    /// The total of all gaps of at least [`PAUSE_MS_MIN`] between entries that this process has applied.
+    /// The sum of the pauses in cluster time, each at least [`PAUSE_MS_MIN`], between entries applied here.
     pub gaps_ms: u64,
 }
 
@@ -104,8 +104,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Publishes the applied membership. Must not run while entries are applied: a member whose id a later
-    /// entry has marked as used would appear removed.
+    /// Publishes `membership` with the used member ids. Must not run concurrently with applying entries: a
+    /// member added meanwhile would have a used id but be missing from `membership`, and so appear removed.
     fn publish_members(&self, membership: &StoredMembership) -> io::Result<()> {
         let view = holdfast_tables::View(&self.state);
         let used = view.member_ids().map_err(io_error)?;

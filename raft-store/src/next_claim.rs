@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 /// A waiter's request for a lock. It is not proposed if the waiter has closed the receiver of `proposed`.
 pub struct NextClaim {
-    /// The acquisition, which must be valid at the lowest format level at which a cluster serves.
+    /// The proposal that acquires the lock. It must be valid at every format level at which a cluster serves.
     pub proposal: Proposal,
     pub proposed: oneshot::Sender<ProposedClaim>,
 }
 
 /// A waiter's request for a lock that has been queued for the log.
 pub struct ProposedClaim {
-    /// When the claim was queued, which is no later than the moment its entry is stamped.
+    /// When the request was queued. Its log entry gets a timestamp no earlier than this.
     pub at: Instant,
     pub answer: BoxFuture<'static, Result<Answer, ProposeError>>,
 }

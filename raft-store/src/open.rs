@@ -131,7 +131,7 @@ async fn start(
     in_flight: Arc<InFlight>,
     wakeups: Arc<Wakeups>,
 ) -> Result<Arc<Replica>, OpenError> {
-    // Disable elections at first, or a lone voter would elect itself before `leader_duties` allows it.
+    // Start with elections disabled, or a sole voter would elect itself before its fitness is checked.
     let raft_config = Arc::new(Config { enable_elect: false, ..raft_config(&config)? });
     let dir = config.data_dir.clone();
     let lock = lock_usable_dir(&dir)?;
@@ -279,9 +279,9 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = Config {
         cluster_name: "holdfast".into(),
-        // `crate::election` sends heartbeats and starts elections. openraft also uses the three durations
-        // below as its heartbeat timeout, vote timeout and leader lease. Its own election, after the sum of
-        // the last two, is only a backstop.
+        // Disable openraft's heartbeats: `crate::election` sends them, and starts elections. openraft still
+        // uses the next three durations as its heartbeat timeout, vote timeout and leader lease. As a
+        // backstop, it starts an election itself after the sum of the last two.
         enable_heartbeat: false,
         heartbeat_interval: ms(timing.response()),
         election_timeout_min: ms(timing.response()) + 1,
@@ -293,9 +293,9 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         purge_batch_size: 256,
         install_snapshot_timeout: 600_000,
         enable_pre_vote: Some(true),
-        // A restarted leader must not resume its old term: the term's base for cluster time was in memory.
+        // Make a restarted leader begin a new term, because the old term's clock existed only in memory.
         enable_leader_restore: Some(false),
-        // A member never loses acknowledged entries: a new disk gets a new id (see `identity::naming`).
+        // Forbid a follower's log to shrink: a member that loses its disk must rejoin under a new id.
         allow_log_reversion: Some(false),
         // A returning member's status messages reset this replication backoff. A new member sends none while
         // it opens its databases, so the backoff grows in small steps.
@@ -356,7 +356,7 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
     }
 }
 
-/// Keeps the connections for non-renewal proposals open, which saves a failover up to three round trips.
+/// Keeps a connection for bulk proposals open to each peer, to save up to three round trips after a failover.
 async fn keep_bulk_connections(replica: &Replica) {
     let timing = replica.election.timing;
     loop {
@@ -374,7 +374,7 @@ async fn keep_bulk_connections(replica: &Replica) {
 /// Publishes the current leader to subscribers, and fails the replica if openraft has failed.
 async fn watch_leader(replica: Arc<Replica>) {
     let metrics = replica.raft.metrics();
-    // The metrics are already current when a role change wakes this task, since openraft shares its thread.
+    // Wake only on role changes. openraft shares this thread, so its metrics are current by then.
     let mut role = RoleChanges::of(&replica.raft);
     let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();
@@ -393,7 +393,7 @@ async fn watch_leader(replica: Arc<Replica>) {
             let followed = outlook.borrow_and_update().leader;
             // Hide this replica as leader if its disk is stuck, so that callers wait for another.
             let leader = followed.filter(|id| *id != replica.id() || !replica.disk.is_stuck());
-            // Leaders do not contact a removed member, so its last known leader is stale.
+            // Report no leader once this member is removed: leaders stop contacting it, so its view is stale.
             let leader = if replica.removed().is_none() { leader } else { None };
             let info = leader.map(|id| LeaderInfo { id, url: replica.endpoint.directory.url_of(id) });
             if leads_with_quorum(&now, &replica.election) {

@@ -29,7 +29,7 @@ impl Store {
             other => unexpected(&other),
         });
         match asked.await {
-            // This member's own removal took effect before the response arrived.
+            // Report success if this member removed itself, and stopped before the response arrived.
             Err(MemberError::Stopped(_) | MemberError::OutcomeUnknown(_))
                 if change == (MemberChange::Remove { id }) && self.removed().is_some() =>
             {

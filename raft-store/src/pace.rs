@@ -12,13 +12,13 @@ use tokio::sync::Semaphore;
 
 /// Most requests that start in the time that a task needs to pass through Tokio's run queue.
 const AHEAD_MAX: usize = 32;
-/// Permits are returned half at a time, so that requests can keep starting on the other half meanwhile.
+/// How many permits are returned at once. Requests can start on the other half while these are outstanding.
 const HALF: usize = AHEAD_MAX / 2;
-/// The longest wait for a pass through the run queue, so that a stuck runtime still admits peers' proposals.
+/// Permits are returned after this long at most, so that peers' proposals start even if the runtime is stuck.
 const PASS_MAX: Duration = Duration::from_millis(250);
 
-/// Admits requests in FIFO order. Requests from outside the runtime need a separate `Pace`, because permits
-/// taken inside the runtime are not returned while it is stuck.
+/// A rate limiter that admits requests in FIFO order. Callers outside the Tokio runtime need their own
+/// `Pace`, because permits taken inside the runtime are not returned while the runtime is stuck.
 #[derive(Debug)]
 pub struct Pace {
     runtime: Handle,
@@ -52,7 +52,7 @@ impl Pace {
         let permits = self.permits.clone();
         let is_inside = Handle::try_current().is_ok_and(|current| current.id() == self.runtime.id());
         if is_inside && self.runtime.metrics().global_queue_depth() < AHEAD_MAX {
-            // The global queue is short, so a pass through this worker's local queue is enough.
+            // Return the permits after one yield on this worker, since Tokio's global queue is short.
             self.runtime.spawn(async move {
                 tokio::task::yield_now().await;
                 permits.add_permits(HALF);

@@ -167,7 +167,7 @@ impl PeerServer {
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
-                    // Send the waiting peer the commit index now. A non-member would only grow `hurries`.
+                    // Send the waiting peer the commit index now. Skip non-members, to bound memory use.
                     if waits_to_apply && this.replica.endpoint.membership.member(from).is_some() {
                         this.hurries.of(from).notify_one();
                     }
@@ -277,7 +277,7 @@ impl PeerServer {
     }
 
     fn check_leader(&self, vote: Vote, contradicts: bool, committed: Option<LogId>) -> io::Result<()> {
-        // A deposed leader's log may contradict the committed entries, so ignore that.
+        // Accept a consistent log. Also ignore a contradiction from a deposed leader, which is normal.
         if !contradicts || vote < self.replica.raft.metrics().borrow_watched().vote {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 
 type Reader = oneshot::Sender<Option<ReadIndexReply>>;
 
-/// The readers' end of the queue. It holds one item per open request, and drains within `GROUP_WAIT_MAX`.
+/// The sender of the read queue. The queue has one item per waiting read, and drains within `GROUP_WAIT_MAX`.
 #[derive(Clone)]
 pub struct ReadQueue(mpsc::UnboundedSender<Reader>);
 

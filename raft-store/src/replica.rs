@@ -42,7 +42,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A member counts as unreachable once it is silent for this multiple of the normal gap between its replies.
+/// A member counts as unreachable if its last reply is this many times older than a healthy member's can be.
 const IN_TOUCH_FACTOR: u32 = 4;
 
 pub type Metrics = RaftMetrics<TypeConfig>;
@@ -93,7 +93,6 @@ pub struct Replica {
     pub election: Arc<Election>,
     pub probes: Probes,
     pub stamper: Arc<Stamper>,
-    /// Tracks whether the disk is healthy enough for this replica to lead.
     pub disk: Arc<DiskFitness>,
     pub applied: watch::Receiver<AppliedTo>,
     pub leader: watch::Sender<Option<LeaderInfo>>,
@@ -202,8 +201,8 @@ impl Replica {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns the current cluster time by this replica's clock as the leader of `term`. That clock runs only
-    /// from the term's first entry, so the result is at least the applied time.
+    /// Returns the current cluster time on this replica as the leader of `term`. Never returns less than the
+    /// last applied entry's time, since the leader's clock starts only with the term's first entry.
     pub fn now_ms(&self, term: u64) -> u64 {
         self.stamper.now_ms(term).unwrap_or(0).max(self.applied.borrow().cluster_time_ms)
     }

@@ -48,7 +48,7 @@ pub struct StoreMetrics {
     pub applies: Histogram,
     /// Keys that expired instead of being released. Each is counted on at most one replica.
     pub expired_keys: u64,
-    /// Renewals that came past halfway from their due time to the SIGTERM deadline. One replica counts each.
+    /// Key renewals that used over half the time between being due and SIGTERM. One replica counts each.
     pub late_renewals: u64,
     pub in_flight: InFlightNow,
     /// The format level in force, as far as this replica has applied the log.
@@ -190,7 +190,7 @@ impl Store {
         let leader = replica.leader.borrow().clone();
         let links = replica.election.links();
         let sets = membership.get_joint_config();
-        // Without a leader, show every member whose vote counts in an election.
+        // Choose the members to show as voters: with a leader, omit those whose promotion is uncommitted.
         let shown = match leader {
             Some(_) => settled_voters(membership, metrics.committed_membership_config.membership()),
             None => voters.iter().copied().collect(),

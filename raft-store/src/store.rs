@@ -92,8 +92,8 @@ impl Store {
         }
     }
 
-    /// Runs `work`, and commits together all proposals that it makes in one poll of its future. The caller
-    /// must [pace](crate::Pace) `work`, which must propose to no other store.
+    /// Runs `work`. All proposals that it makes in one poll of its future are committed together. The caller
+    /// must throttle `work` with a [`Pace`](crate::Pace), and `work` must not propose to another store.
     pub async fn in_one_group<T>(&self, work: impl Future<Output = T>) -> T {
         // Disable Tokio's cooperative budget, which would end a poll after a few dozen proposals.
         let mut work = std::pin::pin!(tokio::task::coop::unconstrained(work));

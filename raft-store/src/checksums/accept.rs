@@ -113,7 +113,7 @@ pub async fn accept_if_leader(replica: &Replica, index: u64, value: u64) -> Resu
         write(replica, ChangeMembers::RemoveVoters(wrong.clone()), *effective.log_id()).await?;
     }
     if !split.values.iter().any(|(_, seen)| *seen == value) {
-        // Record the checksum in the state first, because only a recorded one can be accepted.
+        // Record `value` in the replicated state first: `AcceptChecksum` refuses an unrecorded checksum.
         decide(replica, Command::ChecksumSplit { index, values: values.clone() }).await?;
     }
     let changed = decide(replica, Command::AcceptChecksum { index, value }).await?;

@@ -142,7 +142,7 @@ async fn poll(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, Stat
         watch.asked = Some((now, newest));
         ask_all(replica, &state).await;
     }
-    // The responses may be newer than `state`. That is harmless, since published checksums never change.
+    // Peers' checksums may be newer than `state`, which is harmless: a published checksum never changes.
     let (comparison, note) = {
         let mut seen = checksums.seen();
         seen.others.retain(|member, _| state.members.contains(member));

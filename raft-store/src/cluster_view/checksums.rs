@@ -23,7 +23,7 @@ pub struct Checksums {
     pub agreed: watch::Sender<u64>,
     /// True once this replica has diverged and stopped permanently.
     pub stopped: AtomicBool,
-    /// The last index of a snapshot that waits for a majority to confirm its checksum, or 0.
+    /// The last log index of a snapshot that is held back until a majority confirms its checksum, or 0.
     awaited: AtomicU64,
 }
 
@@ -84,9 +84,9 @@ impl Checksums {
         if seen.recorded { None } else { seen.split.map(|index| Refusal::ChecksumsDiffer { index }) }
     }
 
-    /// Fails if this replica must not send a snapshot that ends at index `end`. While checksums differ, only
-    /// a snapshot that a majority confirmed is allowed. Its receiver replays the later entries itself, and so
-    /// contributes an independent checksum.
+    /// Fails if this replica must not send a snapshot that ends at log index `end`. While replicas' checksums
+    /// differ, only a snapshot that a majority confirmed may be sent. Its receiver applies the later entries
+    /// itself, and so computes an independent checksum.
     pub fn check_sending(&self, end: u64) -> Result<(), String> {
         if self.is_stopped() {
             return Err(
@@ -106,8 +106,8 @@ impl Checksums {
         self.seen().split.is_some()
     }
 
-    /// Returns whether a snapshot cannot be sent until a checksum after index `published` confirms it. If so,
-    /// an idle leader should write log entries until the next checksum is taken.
+    /// Returns whether a snapshot that ends after log index `published` waits for a majority to confirm its
+    /// checksum. If so, an idle leader should append entries until the next checksum is computed.
     pub fn awaits_checksum_after(&self, published: u64) -> bool {
         self.awaited.load(Ordering::Acquire) > published
     }

@@ -5,7 +5,7 @@
 
 use holdfast_keys::TOKEN_MAX;
 
-/// How far the log skips ahead if the clock is wrong: more entries than can follow any backup.
+/// How far a restore advances the log index if the clock is wrong. Fewer entries than this follow any backup.
 pub const INDEX_JUMP: u64 = 1 << 32;
 
 /// Returns a restored log's first index. `known` is the largest known token; both times are wall-clock times.
@@ -14,8 +14,8 @@ pub fn first_index(known: u64, backup_made_at_ms: u64, now_ms: u64) -> u64 {
     match clock {
         _ if clock <= known || clock > TOKEN_MAX - 2 * INDEX_JUMP => jumped,
         _ if now_ms < backup_made_at_ms => jumped.max(clock),
-        // Use the clock even if `jumped` is larger. A log that begins ahead of the clock could overlap the
-        // indexes of a later restore.
+        // Use the clock even if `jumped` is larger. A later restore also starts its log at the clock, so it
+        // could reuse the indexes of a log that began ahead of the clock.
         _ => clock,
     }
 }

@@ -16,7 +16,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// A state with the usable part of its log applied.
+/// The result of applying a stopped replica's log in memory, up to the first entry that fails.
 pub struct Replayed<'a> {
     pub txn: Txn<'a>,
     /// The last entry that `txn` reflects.
@@ -58,7 +58,7 @@ pub fn replay<'a>(state: &'a dyn ReadState, applied: Option<LogId>, log_dir: &Pa
     }
 }
 
-/// Visits the entries after `applied` and before index `end`. Any error is about an index before `end`.
+/// Calls `visit` on the log entries after `applied` and before index `end`. Later entries cause no error.
 fn each_entry(
     log_dir: &Path,
     applied: Option<LogId>,
@@ -85,7 +85,7 @@ fn each_entry(
     if begins_at > first {
         return Err(io_error(format!("the log begins only at index {begins_at}")));
     }
-    // Detect an obsolete log, which a crash during a snapshot's installation leaves behind.
+    // Refuse a log that contradicts the applied state, as left by a crash while installing a snapshot.
     if let Some(applied) = applied
         && applied.index >= begins_at
         && entry_at(applied.index)?.is_some_and(|entry| entry.log_id != applied)

@@ -68,9 +68,9 @@ pub struct RestoreOptions {
     /// The `HOST:PORT` at which later members will reach this one.
     pub peer_addr: String,
     pub member_id: u64,
-    /// A lower bound for new tokens, in case a wall clock was wrong at this restore or an earlier one.
+    /// A lower bound for new fencing tokens, in case the clock was wrong at this or an earlier restore.
     pub above_token: u64,
-    /// How long to refuse acquisitions at least, in case the longest ttl was raised after the backup.
+    /// The minimum time to refuse key acquisitions, in case the longest ttl was raised after the backup.
     pub quarantine_ms: u64,
     /// Overrides the backup's lease durations.
     pub lease: Option<LeaseConfig>,
@@ -86,7 +86,7 @@ pub struct Restored {
     pub backup: Summary,
     /// The index at which the new log begins. Every new token is larger.
     pub index: u64,
-    /// True if `index` exceeds the one derived from the wall clock, so a later restore may begin below it.
+    /// True if `index` is above the wall clock in microseconds, so a later restore may start its log lower.
     pub is_ahead_of_clock: bool,
     pub cluster_id: String,
     pub member_id: u64,
@@ -94,9 +94,9 @@ pub struct Restored {
     pub quarantine_ms: u64,
     /// Names of the access tokens that were carried over.
     pub access_tokens: Vec<String>,
-    /// How many kept (always running) keys get a backend once acquisitions are allowed again.
+    /// The number of always-running ("kept") keys, which get a backend once keys can be acquired again.
     pub kept_keys: u64,
-    /// The URLs of the old cluster's stores for saved files. The new cluster must take them over.
+    /// The URLs at which the old cluster stored saved files. The new cluster must take these stores over.
     pub files_stores: Vec<String>,
 }
 
@@ -360,7 +360,7 @@ impl<'a> Carry<'a> {
             {
                 kept.push((table, key, value))
             }
-            // Keep the record of past backups, so that the next backup can detect an unmounted target disk.
+            // Keep the record of past backups, from which the next backup detects an unmounted target disk.
             Table::Meta if key == row_keys::BACKUPS => kept.push((table, key, value)),
             Table::Meta if key == row_keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == row_keys::PROGRESS => self.progress = Some(decode(&value)?),
@@ -431,7 +431,7 @@ impl<'a> Carry<'a> {
                         kept.push((Table::SuppliedEnds, row_keys::timed(forget_at_ms, &key), Vec::new()));
                     }
                 } else if backend.drone.presence == Presence::Leaving {
-                    // Add the backend to the `terminated` index, which lacks it if it still held its key.
+                    // Index the backend as terminated, which is otherwise done only once it frees its key.
                     let ended_at_ms = backend.history.last().map_or(self.now_ms, |(at_ms, _)| *at_ms);
                     kept.push((Table::Terminated, row_keys::timed(ended_at_ms, &key), Vec::new()));
                 }
@@ -446,7 +446,7 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
-                // Remember the drone's store, whose take-over must wait for the drone's unsaved files.
+                // Keep the drone's file store, so that taking the store over waits for its unsaved files.
                 let store = drone.scheduling().condition.files_store().map(str::to_owned);
                 drone.scheduling = None;
                 if let Some(store) = store {
@@ -456,10 +456,10 @@ impl<'a> Carry<'a> {
                 // The drone has no backends left, so its drain is complete.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;
-                // Backdate the registration, so that the drone is not refused as an impostor when it rejoins.
+                // Backdate the registration, so that the drone's name is not still reserved when it rejoins.
                 drone.registered_at_ms = self.now_ms.saturating_sub(NAME_HELD_MS);
                 drone.session.is_listed = false;
-                // Index the drone as silent since the backup, so that it is swept if it never rejoins.
+                // Record the backup's time as the last contact, so that a drone that never rejoins is swept.
                 drone.heard_indexed_at_ms = Some(self.now_ms);
                 kept.push((Table::DronesHeard, row_keys::timed(self.now_ms, &key), Vec::new()));
                 kept.push((table, key, self.encode(&drone)));

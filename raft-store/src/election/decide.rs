@@ -12,12 +12,12 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(50);
 /// A member counts as slow if it needs this many times as long as another to reach a quorum.
 const SLOW_FACTOR: u32 = 4;
-/// The longest round trip at which a leader counts a peer as reached. It exceeds the [`NEAR`] that applies to
-/// its rivals, so that leadership does not flap.
+/// The longest round trip at which a leader counts a peer as reachable. Other members use the shorter
+/// [`NEAR`]; the margin keeps leadership from flapping.
 const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
-/// A member that gave up leading because the load slowed it down is not chosen for its speed for this long.
+/// How long a member that gave up leadership because of load cannot win it back by having lower latency.
 const SLOW_LEADER_COOLDOWN: Duration = Duration::from_secs(3_600);
-/// The limit on the factor by which inconclusive elections lengthen the timeout, to allow for slow disks.
+/// Each failed election lengthens the wait for the next one's result, for slow disks, up to this factor.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// The cooldown after a failed hand-over, in multiples of [`Timing::steady`]. Each attempt pauses writes.
 const HAND_OVER_COOLDOWN: u32 = 10;
@@ -54,7 +54,7 @@ impl Voters {
         self.round_trip_over(me, links, |link| !link.is_narrow)
     }
 
-    /// Drops narrow links, which pass only small messages, unless no voter reaches a quorum without them.
+    /// Removes the links that pass only small messages, unless no voter reaches a quorum without them.
     pub fn usable(&self, me: u64, mut links: Links) -> Links {
         let others = links.iter().map(|(id, link)| (*id, link.pulse.quorum));
         let mut quorums = others.chain([(me, self.wide_round_trip(me, &links))]);
@@ -72,7 +72,7 @@ pub struct Own {
     pub term: u64,
     /// Whether Raft has elected this member in this term.
     pub is_elected: bool,
-    /// On a leader, the age of the newest append that a quorum has acknowledged, if any.
+    /// On a leader, the time since it sent the newest append that a quorum has acknowledged, if any.
     pub acknowledged: Option<Duration>,
     /// On a leader, the index up to which each member's log matches.
     pub matched: BTreeMap<u64, u64>,
@@ -115,9 +115,9 @@ pub struct Decider {
     electing_until: Duration,
     /// This member does not stand for election before this time, after a lost election or a process pause.
     cooldown_until: Duration,
-    /// A measure of commit progress, and the time since which it has not advanced while an entry waits.
+    /// A counter that changes whenever commits progress, and when it last changed. `None` if no entry waits.
     progress: Option<(u64, Duration)>,
-    /// The time since which this member could win an election.
+    /// When this member became able to win an election, or `None` if it cannot win one.
     electable: Option<Duration>,
     /// The time since which another voter would be a better leader, and the last log index at that time.
     outranked: Option<(Duration, u64)>,
@@ -128,13 +128,13 @@ pub struct Decider {
     was_slow: Option<(Duration, Duration)>,
 }
 
-/// Returns whether the quorum latency `one` makes a far better leader than `other`.
+/// Returns whether a member that reaches a quorum in time `one` is far faster than one that needs `other`.
 fn is_far_faster(one: Option<Duration>, other: Option<Duration>) -> bool {
     let (Some(one), Some(other)) = (one, other) else { return one.is_some() };
     other >= SLOW && (other >= one.saturating_mul(SLOW_FACTOR) || (one <= NEAR && other > NEAR_FOR_LEADER))
 }
 
-/// Counts the voters that this member could serve as leader ([`Pulse::reach`]), over links within `near`.
+/// Counts the voters, including this member, that are within round trip `near` and quickly reach a quorum.
 fn reach(own: &Own, quorum: Option<Duration>, links: &Links, near: Duration) -> usize {
     let serves = |link: &Link| link.round_trip <= near && link.pulse.quorum.is_some_and(|its| its <= NEAR);
     let others = links.iter().filter(|(id, link)| own.voters.contains(**id) && serves(link)).count();
@@ -182,8 +182,8 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        // Queued entries inflate a slow leader's round trip. So if another voter is far faster, base the
-        // commit timeout on that voter's round trip instead.
+        // If another voter is far faster, base the commit timeout on that voter's round trip, because queued
+        // entries inflate the round trip of a slow leader.
         let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
         let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
         let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
@@ -222,7 +222,7 @@ impl Decider {
         Decision { pulse, leader, action }
     }
 
-    /// Returns when the term began. After a new term or a restart, gives a leader time to announce itself.
+    /// Returns when this term began. A new term or a restart delays elections, so that a leader can appear.
     fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         match self.term {
             Some((term, began)) if term == own.term => return began,
@@ -237,8 +237,8 @@ impl Decider {
         now
     }
 
-    /// Returns how long this leader's commits have stalled, as on a link that passes heartbeats but drops
-    /// large packets. Zero while a quorum needs a snapshot, which a new leader would only restart.
+    /// Returns how long this leader's commits have stalled, for example because a link drops large packets.
+    /// Returns zero while a quorum needs a snapshot, because a new leader would only restart the transfer.
     fn commit_wait(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         let end = |log: Option<WireLogId>| log.map_or(0, |id| id.index);
         let can_append =
@@ -273,7 +273,7 @@ impl Decider {
             match its.role {
                 _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
                 Role::Free if !outranks => Duration::ZERO,
-                // Wait for a peer that still has a leader: it may soon lose it too, and have a longer log.
+                // Wait for a peer that still has a leader: it may soon be a candidate with a longer log.
                 Role::Following | Role::Leading => link.latest / 2 + interval,
                 Role::Free | Role::Electing => link.latest + interval * 2,
             }
@@ -316,8 +316,8 @@ impl Decider {
         Some(Action::HandOver { to, is_faster })
     }
 
-    /// Returns whether this member was slow only while it led. Such a member is not chosen for its speed, or
-    /// an overload, which follows the leader, would rotate leadership.
+    /// Returns whether this member was slow only while it led. Such a member is not made leader again for its
+    /// speed: load slows down whichever member leads, so leadership would rotate forever.
     fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
         let steady = self.timing.steady();
         self.was_slow.take_if(|(at, slow)| {

@@ -62,7 +62,7 @@ impl Peers {
         Self { timing, peers: BTreeMap::new(), narrow: BTreeSet::new() }
     }
 
-    /// Records a peer's pulse, with its round trip if it is a response. Returns true if the pulse has news.
+    /// Records a peer's status (`pulse`) and any measured round trip. Returns true on a significant change.
     pub fn hear(&mut self, id: u64, pulse: Pulse, trip: Option<Duration>, now: Duration) -> bool {
         let is_new = !self.peers.contains_key(&id);
         if is_new && self.peers.len() >= PEERS_KNOWN_MAX {

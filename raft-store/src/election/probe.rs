@@ -15,9 +15,9 @@ use std::time::Duration;
 pub const SMALL_BYTES: usize = 4 << 10;
 /// The size of a large probe. With the default election timeout, it needs 1 Mbit/s to arrive in time.
 pub const LARGE_BYTES: usize = 128 << 10;
-/// The extra round trips that a small probe is allowed, to open its connection.
+/// The number of round trips added to a small probe's timeout, to allow for opening its connection.
 pub const SMALL_TRIPS: u32 = 2;
-/// The extra round trips that a large probe is allowed, for TCP's slow start.
+/// The number of round trips added to a large probe's timeout, to allow for TCP's slow start.
 pub const LARGE_TRIPS: u32 = 5;
 
 /// A small probe counts as slow if it takes this much longer than 1.5 times the usual round trip. For scale,
@@ -25,13 +25,13 @@ pub const LARGE_TRIPS: u32 = 5;
 const SLOW_BY: Duration = Duration::from_millis(25);
 /// The cooldown between large probes, which bounds their cost on a link with jitter.
 const LARGE_PAUSE: Duration = Duration::from_secs(2);
-/// The cooldown between large probes on a poor link that the quorum needs, where probes delay real traffic.
+/// The pause between large probes on a slow link that is needed for a quorum. Probes delay its real traffic.
 const LARGE_PAUSE_IN_USE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Prober {
     pub is_narrow: bool,
-    /// The pulses' shortest round trip since the last large probe, as a baseline that excludes queueing.
+    /// The shortest round trip of a status message since the last large probe: a baseline without queueing.
     usual: Duration,
     large_ended: Option<Duration>,
 }

@@ -36,10 +36,10 @@ pub struct Pulse {
     pub stable_index: u64,
     /// The members that the sender hears, each with its median round trip if measured, or `NARROW`.
     pub hears: Vec<(u64, Option<Duration>)>,
-    /// The round trip within which the sender reaches a quorum, if it does. Set to the response timeout if
-    /// that quorum needs links that pass only small messages.
+    /// The round-trip time within which the sender reaches a quorum, or `None` if it reaches none. If that
+    /// quorum depends on links that pass only small messages, this is the response timeout instead.
     pub quorum: Option<Duration>,
-    /// How many voters the sender could serve as leader: those with a fast link to it and to a quorum.
+    /// The number of voters that have a fast link both to the sender and to a quorum. More is better.
     pub reach: usize,
 }
 

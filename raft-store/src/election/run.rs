@@ -82,7 +82,7 @@ fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
     (own, membership.nodes().map(|(member, _)| *member).filter(|member| *member != id).collect())
 }
 
-/// Returns the index up to which the log is both committed and durable, or 0 if their terms differ.
+/// Returns the lower of the commit index and the last synced index, or 0 if those entries' terms differ.
 fn stable_index(elector: &impl Elector) -> u64 {
     let committed: Option<LogId> = elector.raft().data_metrics().borrow_watched().local_committed;
     let durable = elector.raft().watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
@@ -242,7 +242,7 @@ async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Opt
     let is_in_time = tokio::select! {
         biased;
         took = elector.probe(member, LARGE_BYTES) => took.map(|_| true)?,
-        // Count a timeout even if the member went silent, since the large probe may have clogged the link.
+        // Count the probe as late even if the member went silent: the probe may have clogged the link.
         _ = wait_running(elector, member, within + round_trip * LARGE_TRIPS) => false,
     };
     prober.large_ended(election.now(), is_in_time, round_trip);
@@ -291,7 +291,7 @@ pub async fn hand_over<E: Elector>(elector: &E, to: u64) -> bool {
 struct Log {
     round_trips: BTreeMap<u64, Duration>,
     has_had_leader: bool,
-    /// The causes of leaderlessness that were logged since there last was a leader.
+    /// The reasons for having no leader that were already logged during the current outage.
     causes: BTreeSet<&'static str>,
 }
 

@@ -87,8 +87,8 @@ impl Election {
         self.peers().links(self.me, self.now())
     }
 
-    /// Returns the last pulse of `member`, unless it is from a term after `term`. The leader of `term`
-    /// therefore has every entry that the pulse reports as committed.
+    /// Returns the last status message (pulse) of `member`, unless it is from a term after `term`. That limit
+    /// ensures that the leader of `term` has every entry that the message reports as committed.
     pub fn pulse_of(&self, member: u64, term: u64) -> Option<Pulse> {
         self.peers()
             .pulses()
@@ -96,7 +96,7 @@ impl Election {
             .map(|(_, pulse)| pulse.clone())
     }
 
-    /// Returns how old a healthy member's last acknowledgement can be, allowing for a heartbeat in flight.
+    /// Returns the maximum age of a healthy member's last heartbeat response, allowing for one in flight.
     pub fn recent(&self, member: u64) -> Duration {
         self.timing.0 + self.round_trip(member) * 2
     }

@@ -50,7 +50,7 @@ impl Timing {
         self.response() * 4 / 3
     }
 
-    /// Returns the replication timeout. TCP's slow start needs nine round trips for the largest append.
+    /// Returns the timeout of an append. It allows for TCP's slow start: nine round trips for the largest.
     pub fn transfer(self, round_trip: Duration) -> Duration {
         self.lease() + round_trip * 10
     }

@@ -31,10 +31,10 @@ pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
 /// The ids that an operator may choose. The range leaves room for ids that the leader assigns later.
 pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
 
-/// The prefix of the extra entry in [`Founding::members`] that carries the longest allowed ttl.
+/// Marks the element of [`Founding::members`] that is not a member, but the cluster's longest allowed ttl.
 const MAX_TTL_ENTRY: &str = "max-ttl=";
 
-/// Inserts unless `map` has [`PEERS_KNOWN_MAX`] other peers. Senders can make up ids, so a bound is needed.
+/// Inserts `peer` unless `map` has [`PEERS_KNOWN_MAX`] others, so that made-up ids cannot exhaust memory.
 pub fn insert_bounded<K: Ord, V>(map: &mut BTreeMap<K, V>, peer: K, value: V) {
     if map.len() < PEERS_KNOWN_MAX || map.contains_key(&peer) {
         map.insert(peer, value);
@@ -126,8 +126,8 @@ pub struct Disk {
     pub starts: Starts,
 }
 
-/// The cluster id and member id of a disk. Set once, except that the member that coordinates `cluster init`
-/// later adds the other members' disk identities.
+/// The cluster id and member id that are assigned to a disk. They never change. The only later update is that
+/// the member that coordinates `cluster init` adds the members' disk identities to `founding`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Naming {
     pub cluster_id: String,
@@ -139,14 +139,13 @@ pub struct Naming {
 /// The arguments of `cluster init`. Every founding member stores them, so that any can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// The founding members (see `founders`), optionally followed by the longest ttl (`with_max_ttl`).
+    /// The initial members as `[ID=]HOST:PORT`, optionally followed by the longest ttl as `max-ttl=<N>ms`.
     pub members: Vec<String>,
     /// The id of the member that received `cluster init`. Only this member writes the initial membership.
     pub coordinator: u64,
     pub lease: LeaseConfig,
     /// How long terminated backends are kept, in milliseconds of cluster time.
     pub terminated_keep_ms: u64,
-    /// How many key events are kept for watchers.
     pub key_events_kept: u32,
     pub format_level: u32,
     /// SHA-256 of the secret of the first access token, hexadecimal; `None` if the operator gave none.
@@ -164,8 +163,8 @@ impl Naming {
             .is_some_and(|founding| founding.coordinator == self.member_id && founding.identities.is_empty())
     }
 
-    /// Validates the ids that another process assigns to this one. Refuses to make this process the
-    /// coordinator of `cluster init`, since a coordinator always appoints itself.
+    /// Validates a cluster id and member id that another process has sent. Rejects them if they make this
+    /// process the coordinator of `cluster init`, because a coordinator is never appointed by another.
     pub fn is_plausible(&self) -> bool {
         let named = (1..=CLUSTER_ID_BYTES_MAX).contains(&self.cluster_id.len())
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
@@ -208,7 +207,7 @@ pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// Builds [`Founding::members`]. `max_ttl_ms` becomes an extra entry, as the handshake cannot gain a field.
+/// Returns `members` with `max_ttl_ms` as an extra element, because the handshake format cannot gain a field.
 pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> {
     members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }

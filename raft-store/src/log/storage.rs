@@ -33,7 +33,7 @@ impl LogStore {
         done.await.map_err(writer_stopped)?
     }
 
-    /// Flushes the state, so that it does not need the purged entries, then writes the purge point. Blocks.
+    /// Makes the state durable, then records that the log is purged up to `upto`. Blocks on the disk.
     fn write_purge_point(&self, upto: LogId) -> io::Result<()> {
         (self.shared.before_purge)()
             .map_err(|error| io_error(format!("making the state durable failed: {error}")))?;
@@ -42,8 +42,8 @@ impl LogStore {
         written.blocking_recv().map_err(writer_stopped)?
     }
 
-    /// Finishes a purge that a crash interrupted after the snapshot at `held` was installed. openraft skips
-    /// this purge if the last entry has a later term than the snapshot, and would then append after a hole.
+    /// Purges the log up to the installed snapshot `held`, if a crash interrupted that purge. openraft omits
+    /// it if the log's last entry has a later term than the snapshot, and would then leave a gap in the log.
     pub async fn finish_install(&mut self, held: LogId) -> io::Result<()> {
         let last = self.shared.tail().last;
         if last.is_some_and(|last| last > held && last.index < held.index) {
@@ -203,12 +203,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 tail.first = tail.first.max(log_id.index + 1);
             }
             if !continues {
-                // Overwrite `last` even if it is greater: it may be an uncommitted entry of a later term.
+                // End the log at `log_id`, even if the old last entry (uncommitted) has a later term.
                 tail.last = Some(log_id);
             }
             if tail.last == tail.purged {
-                // The log is empty, so forget its last timestamp, which may be of an uncommitted entry. After
-                // a snapshot, cluster time comes from the state instead.
+                // Forget the timestamp of the last entry, which may be uncommitted, because the log is empty.
+                // After a snapshot, cluster time comes from the state instead.
                 self.shared.stamper.set_last_in_log(0);
             }
             continues

@@ -140,7 +140,7 @@ impl LogStore {
         tail.committed.min(tail.last).max(tail.purged)
     }
 
-    /// Raises the commit index to the state's `applied` index, since the log's stored value is only a hint.
+    /// Raises the commit index to at least `applied`, because the commit index stored on disk can lag.
     pub fn note_applied(&self, applied: Option<LogId>) {
         let mut tail = self.shared.tail();
         tail.committed = tail.committed.max(applied);
@@ -251,8 +251,8 @@ impl LogStore {
             return Ok(from_memory);
         }
         let this = self.clone();
-        // Hold off log truncations while reading. If one is already running, read without the lock, since
-        // only committed entries are read at that time.
+        // Take the lock that blocks log truncation during the read. If a truncation is already running, read
+        // without the lock: only committed entries, which are never truncated, are read at that time.
         let guard = self.shared.truncation.clone().try_read_owned();
         let reading = run_blocking(move || {
             let _guard = guard;
@@ -274,7 +274,7 @@ impl LogStore {
         let mut bytes = 0;
         let mut expected = None;
         let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
-        // Read the purge point after creating the iterator, so it covers every file that the iterator lacks.
+        // Read the purge point after creating the iterator, so that every entry it lacks counts as purged.
         let first = self.shared.tail().first_unpurged(start);
         for row in rows {
             let (key, value) = row.map_err(io_error)?;
@@ -295,7 +295,7 @@ impl LogStore {
             }
             entries.push(decode_entry(index, &Bytes::from(value)).map_err(io_error)?);
         }
-        // The entries on disk must adjoin those in memory. Finding none is fine: the log may begin later.
+        // Fail on a gap between the entries on disk and in memory, unless the log begins in memory.
         if expected.is_some_and(|expected| expected != disk_end) {
             return Err(io_error(format!("the log has a hole before index {disk_end}")));
         }

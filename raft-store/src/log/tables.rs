@@ -14,12 +14,12 @@ use rocksdb::{BlockBasedOptions, ColumnFamily, ColumnFamilyDescriptor, DB, Direc
 use std::io;
 use std::path::Path;
 
-/// The size of the log's memtable. It is small, because a flush slows all replicas at the same entry.
+/// The size of the log's memtable. It is small to keep flushes short, since all replicas flush at once.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// Most memtables of the log. All but one absorb bursts while they wait to be flushed.
 const WRITE_BUFFERS_MAX: i32 = 16;
-/// The WAL size at which the meta table is flushed too, so that the WAL can be deleted. Deleting much at once
-/// delays syncs on file systems that discard blocks.
+/// The WAL size at which RocksDB flushes all column families, so that old WAL files can be deleted. It is
+/// small, because deleting much at once delays syncs on file systems that discard (TRIM) freed blocks.
 const WAL_BYTES_MAX: u64 = 8 << 20;
 
 pub const CF_LOG: &str = "log";

@@ -130,7 +130,7 @@ pub fn write_batch(
             Op::Append { last, callback, .. } => {
                 if result.is_ok() {
                     let mut tail = shared.tail();
-                    // Stop at the log's end, since a truncation may be queued behind this append.
+                    // Cap `flushed` at the log's end, since a queued truncation may have shortened the log.
                     tail.flushed = tail.flushed.max(last.min(tail.next_index().saturating_sub(1)));
                     tail.evict();
                 }
@@ -181,8 +181,8 @@ fn commit(shared: &LogInner, ops: &[Op]) -> io::Result<()> {
     if !sync {
         return Ok(());
     }
-    // The commit index is only a hint for the next start, so it needs no sync of its own. It may cover queued
-    // entries. The disk has no conflicting entries, because callers wait for truncations.
+    // Add the commit index to this batch; as a hint for the next start, it needs no sync of its own. It may
+    // point past the entries on disk, but never at a conflicting one, because callers wait for truncations.
     if let Some(committed) = shared.tail().committed {
         batch.put_cf(meta, KEY_COMMITTED, encode(&WireLogId::from(committed)));
     }

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 const STEP_DEADLINE: Duration = Duration::from_secs(5);
 const HAND_OVER_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a removal waits for the remaining members to have all saved files, and how often it polls.
+/// How long removing a member waits until the remaining members have copies of all saved files.
 const GUARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GUARD_POLL: Duration = Duration::from_millis(100);
 
@@ -60,8 +60,8 @@ pub fn check_removal(
     Ok(())
 }
 
-/// Returns the voters of `effective`, except those whose promotion is not fully `committed`. Showing such a
-/// voter could lead an operator to wipe an old voter's disk while the old voters' majority is still needed.
+/// Returns the voters of `effective`, except those whose promotion is not fully `committed`. If such a member
+/// were shown as a voter, an operator might wipe an old voter's disk that a majority still depends on.
 pub fn settled_voters(
     effective: &Membership<u64, Member>,
     committed: &Membership<u64, Member>,
@@ -149,7 +149,7 @@ impl Present<'_> {
         let tls = self.replica.config.peer_tls.as_ref();
         let answer = ask(&peer_addr, tls, Opening::Identify).await;
         if let Some(id) = chosen {
-            // An unused member id is added only if a process without an id is waiting at the address.
+            // Accept an id that the caller chose only if a new process, without an id, is at the address.
             let waits = answer.as_ref().is_ok_and(|answer| answer.naming.is_none());
             if !waits || !CHOSEN_IDS.contains(&id) || self.used.ranges().len() >= MEMBER_ID_RANGES_MAX {
                 return Err(MemberError::NoSuchMember(id));
@@ -270,7 +270,7 @@ impl Present<'_> {
             majority_remains(self.replica, id, &remaining).await?;
         }
         if id == self.replica.id() {
-            // The next leader removes this member. Removing itself would leave the cluster leaderless.
+            // Hand over, and let the next leader do the removal, so that the cluster is never leaderless.
             if hand_over(self.replica, None, HAND_OVER_DEADLINE).await {
                 return Err(MemberError::NotLeader);
             }
@@ -302,7 +302,7 @@ pub async fn majority_remains(
             let received = links.get(voter).and_then(|link| link.pulse.last_log);
             let has_stored =
                 received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));
-            // While checksums differ, a voter that needs a snapshot gets none, so it cannot catch up.
+            // Exclude a voter that needs a snapshot while replicas' checksums differ, since none is sent.
             let can_catch_up = !replica.checksums.is_contested() || matched >= Some(purged);
             *voter == replica.id() || (has_stored && can_catch_up)
         };

@@ -18,13 +18,13 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum DutyStep {
-    /// The last change is not committed, or there is nothing to do.
+    /// Do nothing: no change is due, or the last membership change is not committed yet.
     Nothing,
     /// Complete a joint membership.
     Flatten,
     /// Promote a learner that has caught up.
     Promote(u64),
-    /// Defer a promotion, because too many voters are silent and the learner's vote would be needed at once.
+    /// Defer promoting `learner`, because with the `silent` voters down, a majority would depend on its vote.
     Await { learner: u64, silent: Vec<u64> },
 }
 
@@ -135,8 +135,8 @@ async fn do_duties(replica: &Replica) {
     }
 }
 
-/// Waits until a learner can be promoted. Returns false at once if there is no learner, so that appends do
-/// not wake this task. Also does so if one has caught up already, so that a refused promotion cannot spin.
+/// Returns true once a learner has caught up. Returns false at once if there is no learner, so that appends
+/// do not wake this task, or if one has already caught up, so that a refused promotion causes no busy loop.
 async fn learner_catches_up(replica: &Replica) -> bool {
     let is_due = |now: &RaftMetrics<TypeConfig>| {
         matches!(next_of(now, &|id| replica.answers(now, id)), DutyStep::Promote(_))
@@ -155,7 +155,7 @@ async fn lead(replica: &Replica) {
         replica.endpoint.membership.set_awaits(None);
         return;
     }
-    // Treat a learner whose promotion is deferred as silent, so that it does not block others.
+    // Collect the learners whose promotion must wait, and skip them, so that they do not block others.
     let mut waiting: Vec<(u64, String)> = Vec::new();
     let step = loop {
         let step =

@@ -237,7 +237,7 @@ async fn init(here: &WaitingInner, request: &InitRequest) -> Result<Initialised,
     if let Some(Naming { founding: Some(founding), .. }) = &began
         && founding.admin_digest != request.admin_digest
     {
-        // Members that already got their ids have stored the first attempt's admin token, and one may lead.
+        // Refuse another admin token: a member that stored the first attempt's token may become the leader.
         return Err(InitError::OtherToken);
     }
     for (at, (addr, answer)) in members.iter().zip(&answers).enumerate() {

@@ -170,7 +170,7 @@ pub async fn watch_peers(replica: Arc<Replica>) {
                         first.pulse.number != last.pulse.number && !last.is_narrow
                     });
                     let problem = is_running.then(|| Problem::NoNewConnection { from: replica.id(), why });
-                    // This has no effect if the member has responded to any connection since `first_dial`.
+                    // Record the failure, unless the member has answered any connection since `first_dial`.
                     endpoint.contacts.dialled(id, first_dial, problem);
                 }
             }

@@ -52,7 +52,7 @@ pub struct WaitingInner {
     pub log: LogStore,
     /// The disk's cluster id and member id, once they are assigned.
     naming: watch::Sender<Option<Naming>>,
-    /// True if a cluster has dialled this address, expecting one of its members whose disk is not this one.
+    /// True if a running cluster has connected here, expecting one of its members instead of this new disk.
     is_expected: AtomicBool,
     openings: Openings,
     /// Held while this process coordinates `cluster init`.
@@ -185,7 +185,7 @@ async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            // Stop accepting once this process has a member id, or a leader would keep assigning it again.
+            // Stop listening once this process has a member id, or the leader would keep sending that id.
             () = shared.named() => return,
             () = shared.life.cancel.cancelled() => return,
         };
@@ -235,7 +235,7 @@ async fn serve(shared: &WaitingInner, stream: TcpStream, from: SocketAddr) -> io
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");
             OpeningReply::Identified { identity, naming: Some(held) }
         }
-        // `Identify` is the first step of `cluster init` and of adding a member, so nothing has changed yet.
+        // Refuse a loopback URL in the first step of forming or joining a cluster, before any change.
         Opening::Identify if is_from_another_machine && is_local_url(url) => {
             OpeningReply::Refused(Refusal::Other(format!(
                 "it advertises {url}, which other machines cannot reach: change its --listen or --advertise-url"

@@ -16,12 +16,12 @@ use holdfast_tables::{ReadState, StateError, View, old_levels};
 /// Returns the format level if the cluster is formed and below [`FORMAT_LEVEL_MIN`].
 pub fn old_level<R: ReadState>(view: &View<R>) -> Result<Option<u32>, StateError> {
     let is_formed = view.cluster()?.is_some();
-    // Read the level second: the cluster may be formed between the two reads, which also sets its level.
+    // Read the level after `is_formed`, or a cluster formed between the reads would seem to have an old one.
     let level = view.format_level()?;
     Ok((is_formed && level < FORMAT_LEVEL_MIN).then_some(level))
 }
 
-/// Returns the command that raises an old format level. It lists the members, so retry if one joins first.
+/// Returns the command that raises a too old format level. Retry it if a member joins before it is applied.
 pub fn due_raise<R: ReadState>(view: &View<R>) -> Result<Option<Command>, StateError> {
     if old_level(view)?.is_none() {
         return Ok(None);
@@ -38,7 +38,7 @@ pub fn why_not_serving(level: u32) -> String {
     )
 }
 
-/// Returns the format level to restore a backup at. The first start raises it further, through the log.
+/// Returns the format level that a restore writes. If it is too old, the cluster raises it when it starts.
 pub fn restored_level(of_backup: u32, has_ceiling: bool) -> u32 {
     if has_ceiling { old_levels::with_ceiling(of_backup) } else { of_backup.max(FORMAT_LEVEL_FIRST) }
 }

@@ -156,7 +156,7 @@ pub fn encode_entry(entry: &LogEntry) -> Result<Vec<u8>, io::Error> {
     Ok(match &entry.payload {
         EntryPayload::Blank => header(KIND_BLANK, 0),
         EntryPayload::Normal(proposed) => {
-            // Only a bug can append an entry without a stamp.
+            // Fail if the entry has no timestamp, which only a bug can cause.
             let stamp =
                 proposed.stamp.ok_or_else(|| io::Error::other("an entry was appended without a stamp"))?;
             let mut bytes = header(KIND_NORMAL, STAMP_BYTES + proposed.bytes.len());

@@ -15,20 +15,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub enum Lane {
     /// Renewals, heartbeats and registrations of drones, and the few commands of proxies and operators.
     Renewals,
-    /// Reports that decide whether a drone gets backends: its list of backends, and that it is stopping.
+    /// A drone's reports that affect scheduling: the list of its backends, and that it is stopping.
     Lists,
     /// States and activity of backends, acknowledgements of actions, and changes of keys' files.
     Reports,
     /// Renewals of locks. Clients can flood this lane, so it is separate from drones' renewals.
     LockRenewals,
-    /// Any other command of the role `connect`, template changes and starts, and alarm and machine changes.
+    /// Clients' requests, such as acquisitions, locks, starts, and changes of templates, alarms and machines.
     Requests,
 }
 
-/// Each lane's limit on unapplied proposals in the log. All but the first must together be applied in well
-/// under a second. The first must fit one second of renewals of a million keys.
+/// Each lane's limit on proposals that are in the log but not applied. The first, for drones, must hold one
+/// second's renewals of a million keys. The others together must take well under a second to apply.
 pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
-/// Larger lock renewals stay off the drones' renewal connection. Only lists of hundreds of locks exceed this.
+/// Lock renewals above this size (hundreds of locks) must not use the connection that drones' renewals use.
 const SMALL_ROUND_BYTES_MAX: usize = 8 * 1024;
 
 impl Lane {

@@ -25,7 +25,7 @@ where
     if response.vote_granted || response.vote == own {
         return Ok(response);
     }
-    // Retry with the vote from the response, since the metrics lag: they show a vote only once it is durable.
+    // Retry with the current vote from the response: `own` may be stale, as metrics show only synced votes.
     request.leadership_transfer_from = Some(response.vote);
     raft.vote(request).await
 }

@@ -14,8 +14,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The queue's capacity, which exceeds the proposals that all [lanes](crate::raft::lanes) can admit.
 const QUEUE_MAX: usize = 4096;
-/// The longest time that one group of proposals delays the next. Groups thus overlap if commits are slow, and
-/// a deposed leader with a group in flight still gets to refuse the next one.
+/// The longest time that a group of proposals waits for the previous group to commit. The limit lets groups
+/// overlap if commits are slow, and lets a deposed leader refuse new proposals while its last group hangs.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
 /// A group of this many proposals indicates load, so that more are likely to follow.

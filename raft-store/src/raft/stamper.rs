@@ -7,11 +7,11 @@ use parking_lot::Mutex;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most time since the last entry that a new leader adds to cluster time. It covers an election, but
-/// keeps a longer outage from making drones count as lost.
+/// A new leader advances cluster time by the time since the last log entry, but by at most this much. That
+/// covers an election, but keeps a longer outage from making drones count as lost.
 const GAP_COUNTED_MS_MAX: u64 = 1_000;
 
-/// The last time that this node led a quorum. Cleared when it follows another leader.
+/// A record of when this node last led with a quorum. It is cleared when the node follows another leader.
 #[derive(Clone, Copy)]
 struct LedQuorum {
     term: u64,
@@ -106,11 +106,11 @@ impl Stamper {
         self.clock.lock().now_ms(term, (self.boot_ms)())
     }
 
-    /// Returns the cluster time at which `term` began, and the leaderless time before it. Returns `None`
-    /// unless `term` is the last term in which this node has stamped an entry.
+    /// Returns the cluster time at which `term` began, and how long this node had no leader before that.
+    /// Returns `None` unless `term` is the last term in which this node has stamped an entry.
     ///
-    /// A silence counts even if it has just ended: when a partition heals, the old leader's delayed messages
-    /// arrive just before the election. The caller checks the result against the last log entry's time.
+    /// A leaderless period counts even if it has just ended: when a partition heals, the old leader's delayed
+    /// messages arrive just before the election. The caller checks the result against the last entry's time.
     pub fn term_start(&self, term: u64) -> Option<(u64, Option<u64>)> {
         let (_, leaderless_ms) = (*self.outage.lock()).filter(|(known, _)| *known == term)?;
         let now_ms = (self.boot_ms)();
@@ -120,8 +120,8 @@ impl Stamper {
     }
 
     /// Records that this node leads `term` with a quorum. Call it at least once per election timeout. A long
-    /// gap between calls is an outage, since a leader can keep its term through a partition or a pause. This
-    /// holds across a re-election too: had another leader served, this node would have followed it first.
+    /// gap between calls counts as an outage, since a leader can keep its term through a partition or a
+    /// pause. So does a gap across a re-election, unless this node has heard from another leader meanwhile.
     pub fn led_quorum(&self, term: u64, wall_ms: u64, election_timeout_ms: u64) {
         self.term_began(term);
         let boot_ms = (self.boot_ms)();
@@ -146,7 +146,7 @@ impl Stamper {
         *self.quorum.lock() = None;
         let now_ms = (self.boot_ms)();
         let before_ms = self.leader_heard_boot_ms.swap(now_ms, Ordering::AcqRel);
-        // If no leader was heard since startup, the silence's start is unknown, so count it from 0.
+        // Record a long period without a leader. If none was heard since startup, count it from boot time 0.
         if before_ms == 0 || now_ms.saturating_sub(before_ms) >= OUTAGE_MS_MIN {
             *self.silence.lock() = Some(before_ms..now_ms);
         }

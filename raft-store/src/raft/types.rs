@@ -64,8 +64,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// A membership change that always goes through a joint membership if the voters change. openraft alone would
-/// add or remove one voter in a single step, which the model does not check.
+/// A membership change that always uses joint consensus if the voters change. By default, openraft adds or
+/// removes one voter in a single step, which our model checker (`tests/model`) does not cover.
 #[derive(Debug)]
 pub struct JointChange(pub ChangeMembers<u64, Member>);
 

@@ -45,8 +45,8 @@ pub struct PeerFactory {
     pub checksums: Arc<Checksums>,
     pub hurries: Arc<CommitWaiters>,
     pub snapshots: Arc<Snapshots>,
-    /// Shared connections for status messages (pulses), votes and heartbeats. openraft creates a client per
-    /// vote and per term, but pulses keep these connections open.
+    /// The connections for status messages (pulses), votes and heartbeats. They are shared and kept open by
+    /// the pulses, because openraft creates a new client for each vote and each term.
     pub elections: Arc<RpcClients>,
     pub spares: Arc<Spares>,
     pub election: Arc<Election>,
@@ -156,7 +156,7 @@ impl Pipeline {
         let mut timeout = election.timing.lease();
         let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
         if next.is_err() {
-            // Wait longer, since a new connection would repeat TCP's slow start and time out too.
+            // Extend the timeout instead of reconnecting, which would repeat TCP's slow start and fail too.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
@@ -283,7 +283,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
             Reply::Append(reply) => reply,
             other => return Err(network(format!("an append was answered with {other:?}"))),
         };
-        // A heartbeat's previous entry is the last one that this follower acknowledged.
+        // Detect lost entries: a heartbeat's `prev_log_id` is one that this follower has acknowledged.
         let prev = rpc.prev_log_id.map_or(0, |prev| prev.index);
         if matches!(reply, AppendReply::Conflict) && contacts.has_lost(self.target, term, prev) {
             return Err(unreachable(Problem::LostAcknowledged));

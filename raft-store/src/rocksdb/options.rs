@@ -3,8 +3,8 @@ use rocksdb::{BlockBasedOptions, ChecksumType, DB, DBCompressionType, Options, W
 use std::io;
 use std::path::Path;
 
-/// Table files are written back in steps of this size, except for their last MiB, so that a log sync never
-/// queues behind much. Without `sync_file_range`, as on ZFS, each step is a full sync of the file.
+/// RocksDB writes table files to disk in steps of this size (except their last MiB), so that a sync of the
+/// Raft log never waits behind much data. Without `sync_file_range`, as on ZFS, each step syncs the file.
 const WRITE_BACK_BYTES: usize = 256 << 10;
 /// The size at which RocksDB rotates its info log, `LOG`.
 const NOTES_BYTES_MAX: usize = 8 << 20;

@@ -24,12 +24,12 @@ const XXH3: u8 = 4;
 const VERSIONS: std::ops::RangeInclusive<u32> = 6..=7;
 /// The factor by which a block's last byte is mixed into its checksum.
 const LAST_BYTE_FACTOR: u32 = 0x6b90_83d9;
-/// The flag bits in a block's last word. The other bits are its number of restart points.
+/// Masks the flags in a block's last four bytes. The other bits count the block's restart points.
 const RESTARTS_FLAGS: u32 = 0xf000_0000;
 /// The largest metadata block that is read. It fits the index or filter of a table of many GiB.
 const BLOCK_BYTES_MAX: u64 = 1 << 30;
-/// Limits on a metaindex's blocks and their names; RocksDB writes about five short ones. Without them, shared
-/// prefixes and overlapping blocks could make the check quadratic.
+/// The limits on a table file's count of metadata blocks, usually about five, and on their names' length.
+/// Without the limits, shared name prefixes and overlapping blocks could make the check quadratic.
 const BLOCKS_MAX: usize = 64;
 const NAME_BYTES_MAX: usize = 256;
 

@@ -36,7 +36,7 @@ const ZEROES_MIN: usize = 16;
 
 /// Most bytes that RocksDB adds to a manifest under one sync, besides an atomic flush.
 const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
-/// Most bytes that one sync adds to a manifest if it has an atomic flush, which lists two keys per table.
+/// Most bytes that one sync adds to a manifest during an atomic flush, which records two keys per table file.
 const MANIFEST_FLUSH_BYTES_MAX: usize = 2 * BLOCK;
 /// `kInAtomicGroup` as a varint. Each record of an atomic flush ends with it and the number of records left.
 const ATOMIC_GROUP_TAG: [u8; 2] = [0xac, 0x02];
@@ -116,7 +116,7 @@ pub fn examine(content: &[u8]) -> Result<Found, String> {
 /// Classifies the broken fragment at `at`, of the record that begins at `record`, as torn or damaged.
 fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     let block_end = (at / BLOCK + 1) * BLOCK;
-    // If another record follows, the broken one had been synced, so it is damaged rather than torn.
+    // Look for a later record. If there is one, the broken record was synced, so it is damaged, not torn.
     let mut block = block_end;
     while block < content.len() {
         let mut inside = block;
@@ -211,8 +211,8 @@ fn lost_pages(content: &[u8], at: usize) -> impl Iterator<Item = Range<usize>> {
         .filter(|range| content[range.clone()].iter().all(|byte| *byte == 0))
 }
 
-/// Returns the [`flipped_bit`] that repairs the first broken fragment, if it lies in a run of zeroes too
-/// short to count as a lost page.
+/// Finds a single bit that repairs the first broken fragment, within a run of zeroes that is too short to
+/// count as a lost page. Returns the byte's offset and its correct value.
 fn lost_bit(content: &[u8]) -> Option<(usize, u8)> {
     let at = first_broken(content)?;
     lost_pages(content, at)
@@ -258,8 +258,8 @@ fn examine_manifest(content: &[u8]) -> Result<Found, String> {
     Err(format!("the record at offset {record} can't be read, and more follows"))
 }
 
-/// Returns whether one sync can have covered the last `bytes` of a manifest. `before` precedes those bytes,
-/// and `records` are the intact records among them.
+/// Returns whether the last `bytes` of a manifest can all have been written under a single sync. `before` is
+/// the content that precedes those bytes, and `records` are the intact records among them.
 fn is_one_sync(before: &[u8], records: &[&[u8]], bytes: usize) -> bool {
     let remaining = |record: &[u8]| {
         record.split_last().filter(|(_, rest)| rest.ends_with(&ATOMIC_GROUP_TAG)).map(|(count, _)| *count)
@@ -322,7 +322,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let current = dir.join("CURRENT");
     let manifest = match fs::read_to_string(&current) {
         Ok(text) => text,
-        // `CURRENT` may be missing if the first start was interrupted after it wrote only a manifest.
+        // Allow a missing `CURRENT` file only if there is no data, as after an interrupted first start.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return if tables || !wals.is_empty() {
                 Err(damage(&current, "it is missing, though the database is there"))

@@ -20,8 +20,8 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    /// Returns whether the disk has space for the snapshot. A failed build stops the replica, whereas a
-    /// deferred one is retried. A snapshot may use the disk reserve, because purging the log depends on it.
+    /// Returns whether the disk has space for a snapshot, so that a build can be deferred rather than fail
+    /// and stop the replica. The disk reserve counts as free, because purging the log requires a snapshot.
     pub async fn fits(&self) -> bool {
         let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
         let check = tokio::task::spawn_blocking(move || {

@@ -17,7 +17,7 @@ pub fn install(
 }
 
 fn adopt(snapshots: &Snapshots, arrived: &SnapshotDir, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
-    // At startup, openraft installs this replica's own snapshot if the state is older than it.
+    // Reuse this replica's own snapshot, which openraft installs at startup if the state is older.
     if let Some((held, dir)) = snapshots.current()
         && dir.path == arrived.path
     {

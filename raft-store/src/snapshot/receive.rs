@@ -71,7 +71,7 @@ impl SnapshotReceiver {
         cancelled: &CancellationToken,
     ) -> io::Result<SnapshotData> {
         let partial = self.receive_files(frames, from, header, cancelled).await?;
-        // The snapshot must hold what was announced, or the log would continue at the wrong index.
+        // Check that the files match `meta`, or the log would continue at the wrong index.
         let snapshots = self.snapshots.clone();
         let meta = meta.clone();
         let dir = run_blocking(move || {
@@ -83,7 +83,7 @@ impl SnapshotReceiver {
                 partial.forget()?;
                 return Ok(arrived);
             }
-            // The complete data is not the announced snapshot, so there is nothing to resume.
+            // Delete the download: it is complete but not the announced snapshot, so resuming cannot help.
             partial.remove()?;
             held?;
             Err(io::Error::other("a snapshot's data and description differ"))

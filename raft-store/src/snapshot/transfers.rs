@@ -78,7 +78,7 @@ impl Transfers {
         self.appended_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Sets the log's purge point. A transfer of an older snapshot is useless, so it defers nothing.
+    /// Records the log's purge point. Transfers of snapshots that end before it stop deferring new snapshots.
     pub fn set_purged(&self, index: u64) {
         self.purged.store(index, Ordering::Relaxed);
     }
@@ -87,7 +87,7 @@ impl Transfers {
     pub fn hold(&self) -> bool {
         let now = Instant::now();
         let mut transfers = self.transfers.lock();
-        // Forget only idle transfers. An active one that is past its limits would return with fresh limits.
+        // Drop only idle transfers. If an active one were dropped, it would be re-added with fresh limits.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < TRANSFER_IDLE_MAX);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
         let purged = self.purged.load(Ordering::Relaxed);

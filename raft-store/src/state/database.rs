@@ -64,7 +64,7 @@ pub struct OpenDb {
     pub flushing: Mutex<Result<(), String>>,
     pub timer: Arc<IoTimer>,
     pace: CompactionPace,
-    /// Must be declared after `db`, so that the database is closed before its directory is deleted.
+    /// Deletes a replaced database's directory on drop. Must come after `db`, which has to be closed first.
     pub replaced: Replaced,
 }
 
@@ -127,8 +127,8 @@ impl OpenDb {
         let dir = root.join(format!("db-{number}"));
         let pace = CompactionPace::default();
         if !dir.try_exists()? {
-            // Create the database atomically, since RocksDB takes several steps and the power may fail. The
-            // tables are left to the second open: adding one is atomic, and they make an open slow.
+            // Create the database atomically, since RocksDB takes several steps and the power may fail. Omit
+            // the column families, which slow down an open: the next open adds each of them atomically.
             make_dir_atomically(&dir, |aside| open_db(aside, &[], memory, &pace).map(drop))?;
         }
         let db = open_db(&dir, &Table::ALL, memory, &pace)?;
@@ -186,7 +186,7 @@ impl OpenDb {
         if let Some(membership) = &layer.membership {
             batch.put_cf(meta, KEY_MEMBERSHIP, encode(&WireStoredMembership::from(membership)));
         }
-        // `flushing` serializes the writes, as `LowerBounds::write` requires.
+        // Lower the cached start keys of scans. Holding `flushing` keeps these calls from overlapping.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
         // Sync the write; no client waits for it. Otherwise a power loss could drop the end of one WAL file
         // but keep the next, and RocksDB would not notice the hole.

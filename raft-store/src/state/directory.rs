@@ -31,7 +31,7 @@ fn databases(root: &Path) -> io::Result<Vec<u64>> {
 
 /// Deletes every database in `root` but the current one, and returns the current one's number, if any.
 pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
-    // Sync the pointer file first, or a power loss could make it name a database that is deleted below.
+    // Sync `CURRENT-STATE` first, or after a power loss it could name a database that this function deletes.
     sync_dir(root)?;
     let pointer = root.join(POINTER);
     let there = databases(root)?;
@@ -51,7 +51,7 @@ pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
         }
         Err(error) => return Err(error),
     };
-    // Allow a missing `db-1`: the first start may have been interrupted after it wrote the pointer.
+    // Fail if the current database is missing, unless the first start was interrupted before creating it.
     if !there.contains(&number) && (number != 1 || !there.is_empty()) {
         return Err(damage(&pointer, format!("it names db-{number}, which is not there (but {there:?})")));
     }

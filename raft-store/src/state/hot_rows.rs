@@ -51,7 +51,7 @@ impl HotRows {
         self.tables[position(table)?].get(key).cloned()
     }
 
-    /// Returns the database version for [`Self::keep_probe`], unless it is known whether `table` is empty.
+    /// Returns the generation to pass to [`Self::keep_probe`], or `None` if `table`'s emptiness is cached.
     pub fn wants_probe(&self, table: Table) -> Option<Generation> {
         (!self.is_empty.contains_key(&table)).then_some(self.generation)
     }
@@ -62,7 +62,7 @@ impl HotRows {
         }
     }
 
-    /// Returns the database version for [`Self::keep`], if `table` can be cached. Call it before the read.
+    /// Returns the generation to pass to [`Self::keep`], if `table` can be cached. Call it before the read.
     pub fn wants(&self, table: Table) -> Option<Generation> {
         (position(table).is_some() && self.bytes < BYTES_MAX).then_some(self.generation)
     }

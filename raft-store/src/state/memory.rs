@@ -8,7 +8,7 @@ pub struct StateMemory {
 }
 
 impl StateMemory {
-    /// The default budget, which caches the expiries (lease pages) of three million held keys.
+    /// The default budget, which is enough to cache the expiry times of three million held keys.
     pub const BYTES_DEFAULT: u64 = 192 << 20;
     /// The smallest budget. With less, RocksDB would write a file for nearly every batch.
     pub const BYTES_MIN: u64 = 128 << 20;

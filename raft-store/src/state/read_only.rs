@@ -18,8 +18,8 @@ use std::path::Path;
 pub fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
-    // Use the writer's setting, or RocksDB crashes if the manifest names a WAL file (facebook/rocksdb#13235).
-    // That happens in a checkpoint that was made while a memtable filled.
+    // Track WAL files in the manifest, as the writer does. Without this, RocksDB crashes on a manifest that
+    // names one (facebook/rocksdb#13235), as in a checkpoint that was made while a memtable filled.
     options.set_track_and_verify_wals_in_manifest(true);
     open_files::bound(&mut options);
     DB::open_cf_for_read_only(&options, dir, tables_of(dir)?, false)

@@ -59,7 +59,7 @@ impl Drop for Writing<'_> {
 }
 
 impl LowerBounds {
-    /// Returns a table's bound. Take RocksDB's snapshot next; use the bound only if it [`Self::still_holds`].
+    /// Returns `table`'s lower bound. Take a RocksDB snapshot next, then check [`Self::still_holds`].
     pub fn read(&self, table: Table) -> Reading {
         let known = self.0.lock();
         Reading { table, generation: known.generation, bound: known.bounds[table as usize].clone() }

@@ -138,7 +138,7 @@ impl Layer {
         Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }
     }
 
-    /// Returns true for a row of `actions` that was created in this layer, and so exists nowhere below it.
+    /// Returns true if `key` is a row of the table `actions` that no older layer or the database can hold.
     fn is_new(&self, table: Table, key: &[u8]) -> bool {
         let made = || key.get(..row_keys::ACTION_BYTES).and_then(row_keys::split_action);
         table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 const STUCK_TIMEOUTS: u64 = 4;
 /// A shorter write never makes a disk count as stuck, since a healthy disk occasionally takes this long.
 const STUCK_MS_MIN: u64 = 1_000;
-/// A stuck disk is fit again after this multiple of the stuck-write timeout without another such write. It
-/// exceeds one, so that a disk whose every sync is too slow does not appear fit between two syncs.
+/// A stuck disk is healthy again once no write was stuck for this many times the stuck-write threshold. The
+/// factor exceeds one, so that a disk whose every sync is too slow does not appear healthy between two syncs.
 const RECOVERY_THRESHOLDS: u64 = 2;
 
 /// The disk problem for which a replica must not lead.
@@ -50,7 +50,6 @@ pub struct Waits {
 pub struct DiskSample {
     /// The time of the measurement, from `boot_ms`.
     pub now_ms: u64,
-    /// The free bytes, or `None` if they are not known.
     pub free: Option<u64>,
     pub waits: Waits,
 }
@@ -71,7 +70,6 @@ impl Judge {
         Self { reserve, stuck_after_ms, full: false, stuck: None }
     }
 
-    /// Takes a new sample, and returns the reason if the disk is unfit.
     pub fn judge(&mut self, sample: DiskSample) -> Option<Unfit> {
         if let Some(free) = sample.free {
             let enough =
@@ -127,12 +125,11 @@ impl DiskFitness {
         self.unfit.borrow().is_none()
     }
 
-    /// Returns whether the disk is stuck, in which case this replica's view of itself may be stale.
+    /// Returns whether a write is stuck on the disk, in which case this replica's Raft status may be stale.
     pub fn is_stuck(&self) -> bool {
         matches!(*self.unfit.borrow(), Some(Unfit::Stuck { .. }))
     }
 
-    /// Returns how long the disk has been unfit, or zero.
     pub fn unfit_for(&self) -> Duration {
         match self.unfit_since_ms.load(Ordering::Acquire) {
             0 => Duration::ZERO,

@@ -42,7 +42,7 @@ pub fn check_writable(dir: &Path, reserve: u64) -> Result<(), String> {
     if free_bytes(dir).map_err(|error| format!("the free space is unknown: {error}"))? < enough {
         return Err(format!("fewer than {enough} bytes are free"));
     }
-    // An unlinked file keeps its inode while it is open, and leaves nothing behind after a crash.
+    // Unlink each test file at once: it uses an inode while it is open, but a crash leaves nothing behind.
     let path = dir.join("trial");
     let create = |_| File::create(&path).and_then(|file| fs::remove_file(&path).map(|()| file));
     let files = (0..TEST_WRITE_FILES).map(create).collect::<io::Result<Vec<_>>>();

@@ -27,12 +27,11 @@ impl Lifetime {
         self.failure.borrow().clone()
     }
 
-    /// Resolves with the reason when the replica fails.
     pub async fn failed(&self) -> String {
         let mut failure = self.failure.subscribe();
         match failure.wait_for(Option::is_some).await {
             Ok(why) => why.clone().unwrap_or_default(),
-            // Unreachable, because `self` owns the sender.
+            // This cannot happen: the channel stays open, because `self` owns its sender.
             Err(_) => "the replica has ended".to_owned(),
         }
     }

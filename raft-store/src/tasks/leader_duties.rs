@@ -17,18 +17,18 @@ use std::time::Duration;
 
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The idle time after which a leader proposes an empty entry, so that a longer gap in the log means an
-/// outage. `QUIET_MS_MAX` relies on this value.
+/// outage. `QUIET_MS_MAX` in `holdfast_tables` must allow for this interval.
 pub const TICK_AFTER_MS: u64 = 1_000;
 /// The idle time after which a leader appends empty entries up to the next index at which replicas compare
 /// checksums, so that the last writes are compared too.
 const COMPARE_AFTER_MS: u64 = 10_000;
-/// Most bytes of log entries between two snapshots. The log keeps two such intervals, plus files left by the
-/// last purge. During a transfer it keeps one more, and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
+/// Most log bytes between two snapshots. The log holds twice this, plus files left by the last purge. While a
+/// snapshot is sent, it holds three times this plus [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`].
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 /// Most consecutive sweep or time-limit entries before the other duties are checked again.
 const IN_A_ROW_MAX: usize = 64;
-/// After this many election timeouts without a leader, a replica stands even if its disk is unfit to lead. It
-/// may have the newest log, so that no other can win. It replicates that log and then steps down.
+/// After this many election timeouts without a leader, a replica stands for election even with an unhealthy
+/// disk. It may have the newest log, so that no other can win. It replicates that log and then steps down.
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
 /// The delay before retrying a request that produced no snapshot, for example while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
@@ -108,11 +108,11 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         };
         return Ok(());
     }
-    // Propose nothing without a quorum: such entries could reach the next leader and hide the outage.
+    // Propose nothing without a quorum: the next leader might commit the entries, hiding the outage's gap.
     if !leads_with_quorum(&replica.metrics(), &replica.election) {
         return Ok(());
     }
-    // Write an empty entry when idle, or after a restart the gap in the log would count as an outage.
+    // Propose an empty entry when idle, so that idle time is not mistaken for an outage after a restart.
     if boot_ms().saturating_sub(last_applied.1) >= TICK_AFTER_MS {
         propose(replica, Command::Tick, None).await;
     }
@@ -125,7 +125,7 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
             }
         }
     }
-    // Fix the time once, so that work that becomes due meanwhile is batched at the next poll.
+    // Read the time only once, so that work that becomes due during this loop is batched at the next poll.
     let now_ms = replica.now_ms(term);
     for due in [View::due_sweep, due_time_limits] {
         for _ in 0..IN_A_ROW_MAX {
@@ -138,14 +138,14 @@ async fn poll(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     Ok(())
 }
 
-/// Triggers a snapshot when the log has grown by many bytes, since openraft counts only entries. `last` is
-/// the last snapshot's index and the appended bytes when it was first seen.
+/// Triggers a snapshot every [`LOG_BYTES_PER_SNAPSHOT`], since openraft counts only entries. `last` holds the
+/// last snapshot's index, and the log's count of appended bytes when a snapshot was last seen or requested.
 async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     let index = replica.storage.snapshots.index();
     let appended = replica.storage.log.appended_bytes();
     replica.storage.snapshots.transfers.set_appended_bytes(appended);
     if index != last.0 {
-        // Purge up to the previous snapshot, or openraft would keep a fixed number of entries of any size.
+        // Purge the log up to the previous snapshot, since openraft's own limit counts entries, not bytes.
         if last.0 > 0 {
             let _ = replica.raft.trigger().purge_log(last.0).await;
         }

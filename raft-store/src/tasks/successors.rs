@@ -18,11 +18,11 @@ const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The timeout of each proposal. A command that is still due is proposed again at the next poll.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// An idle leader ticks every second, so a longer pause between entries may mean that it has no quorum.
+/// A longer gap between log entries may mean a lost quorum, since even an idle leader writes every second.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// A member tells a restored copy of its cluster to stop only if its own cluster has served for this long.
 const ORDER_YIELD_AFTER: Duration = Duration::from_secs(4);
-/// A follower reports a restored copy only once the leader has had this long to record the last outage.
+/// How long a follower waits before it reports a restored copy, so that the leader records any outage first.
 const FOLLOWER_JUDGES_AFTER: Duration = Duration::from_secs(10);
 
 /// Measures how long entries have been committed under one leader, as proof that the cluster is serving.
@@ -66,15 +66,15 @@ pub async fn run(replica: Arc<Replica>, in_flight: Arc<InFlight>) {
     replica.life.cancel.run_until_cancelled(watch).await;
 }
 
-/// Proposes to decide between this cluster and a restored copy, or to stop as the original cluster demands.
-/// Every member does this, since the leader may not reach the other cluster.
+/// Proposes whether this cluster or a copy restored from its backup keeps serving. In a copy, proposes to
+/// stop if the original says so. Every member does this, since the leader may not reach the other cluster.
 async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) -> Result<(), StateError> {
     let (view, others) = (View(replica.storage.state.clone()), &replica.endpoint.other_clusters);
     let record = view.successors()?;
     let leader = replica.leader.borrow().as_ref().map(|leader| leader.id);
     let leadership = leader.map(|id| (replica.metrics().current_term, id));
     let served = serving.observe(leadership, replica.applied.borrow().index, Instant::now());
-    // Order a restored copy to stop only while this cluster serves, or a lone member could stop the live one.
+    // Tell restored copies to stop only while this cluster serves, or a stray member could stop a live copy.
     others.set_outlasted(if served >= ORDER_YIELD_AFTER { record.outlasted() } else { &[] });
 
     let may_yield = record.superseded_by.is_none() && view.format_level()? >= FORMAT_LEVEL_YIELDS;
@@ -93,8 +93,8 @@ async fn meet(replica: &Replica, in_flight: &InFlight, serving: &mut Serving) ->
     Ok(())
 }
 
-/// Returns the command that decides between this cluster and one newly found restored copy. Handles one copy
-/// at a time, since the reported ages of the others would be stale after the commit.
+/// Returns the command that decides whether a newly found restored copy replaces this cluster. Handles one
+/// copy at a time, since the ages that other copies have reported would be stale after the commit.
 fn due_judgement(replica: &Replica, record: &SuccessorsRecord) -> Option<SuccessorCommand> {
     let mut successors = replica.endpoint.other_clusters.successors().into_iter();
     let successor = successors.find(|it| !record.judged.contains(&it.cluster_id))?;
@@ -115,7 +115,7 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         return Ok(());
     }
     if replica.old_level_error().is_some() {
-        // Skip this term: older releases wrote nothing when idle, so a gap in their log proves no outage.
+        // Skip the outage check: older releases wrote nothing when idle, so a gap in their log is normal.
         *examined_term = Some(term);
         return Ok(());
     }
@@ -130,14 +130,14 @@ async fn poll(replica: &Replica, examined_term: &mut Option<u64>) -> Result<(), 
         *examined_term = Some(term);
     }
     let Some((quorum_age_ms, outage)) = replica.stamper.last_quorum(term) else { return Ok(()) };
-    // Decide nothing without a recent quorum: an ongoing outage is recorded only at its end.
+    // Stop unless a quorum responded recently: an outage may be under way, and is recorded only at its end.
     if quorum_age_ms > replica.config.election_timeout_ms.saturating_mul(2) {
         return Ok(());
     }
     if let Some(outage) = outage
         && view.successors()?.lacks(&outage)
     {
-        // Only a commit in this term proves that no other leader has served meanwhile.
+        // Commit an entry before recording the outage, to prove that no other leader has served meanwhile.
         if propose(replica, Command::Tick).await && replica.metrics().current_term == term {
             propose(replica, Command::Successor(SuccessorCommand::NoteOutage(outage))).await;
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// A logical timestamp within a leader's term.
+/// A term and a sequence number, which order a leader's appends and reads in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
     pub term: u64,
@@ -38,7 +38,7 @@ impl Confirmations {
         self.changed.notify_waiters();
     }
 
-    /// Returns whether `member` has really accepted an append of `term`, ignoring synthesized responses.
+    /// Returns whether `member` itself has accepted an append of `term`. Predicted responses do not count.
     pub fn has_accepted(&self, member: u64, term: u64) -> bool {
         self.accepted.lock().get(&member).is_some_and(|sent| sent.term == term)
     }

@@ -6,8 +6,8 @@
 
 use crate::raft::types::LogId;
 
-/// Returns whether an append's `ids` (its previous entry, then its entries) conflict with `committed`. By
-/// Raft's log matching, only the id at that index must be equal. Earlier ids must not have a later term.
+/// Returns whether an append's `ids` (its previous entry, then its entries) contradict `committed`: the id at
+/// the same index differs, or an earlier one has a later term. By Raft's log matching, that suffices.
 pub fn contradicts(committed: Option<LogId>, ids: impl IntoIterator<Item = LogId>) -> bool {
     let Some(committed) = committed else { return false };
     let mut ids = ids.into_iter().take_while(|id| id.index <= committed.index);

@@ -12,7 +12,7 @@ use holdfast_types::backoff::Backoff;
 use openraft::type_config::TypeConfigExt;
 use std::time::Duration;
 
-/// The backoff between connection attempts. A dying leader may not have closed its listener at the first.
+/// The backoff between connection attempts to a leader, whose port may stay open briefly while it exits.
 const BACKOFF: Backoff = Backoff::from_ms(1, u64::MAX);
 
 /// The interface that early elections need, implemented by a replica and by a simulated controller.

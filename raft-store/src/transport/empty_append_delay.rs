@@ -42,7 +42,7 @@ pub struct EmptyAppendDelay {
 impl EmptyAppendDelay {
     /// Takes the next request, and returns the requests to send now, in order.
     pub fn offer(&mut self, request: Request) -> impl Iterator<Item = Request> + use<> {
-        // Drop the held request if the new one has the same position and no older commit index.
+        // Drop the delayed append if `request` supersedes it: same previous entry, and no older commit index.
         let before = self.held.take().filter(|held| {
             request.prev_log_id != held.prev_log_id || request.leader_commit < held.leader_commit
         });

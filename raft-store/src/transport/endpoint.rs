@@ -23,7 +23,6 @@ pub struct Endpoint {
     pub me: Me,
     pub url: String,
     pub membership: MembershipView,
-    /// The TLS configuration for peer connections, or `None` if they are plain.
     pub tls: Option<PeerTls>,
     /// The members' addresses as each peer reported them, to check certificates of members unknown here.
     told_addrs: Mutex<BTreeMap<u64, MemberAddrs>>,
@@ -67,8 +66,8 @@ impl Endpoint {
 
     pub fn sender(&self, id: u64, identity: DiskIdentity) -> KnownSender {
         KnownSender {
-            // Use the committed membership. An uncommitted one may name another disk for this id, and would
-            // lock out the very leader that can truncate it.
+            // Use the committed membership. An uncommitted one may record another disk for this id, which
+            // would make this member refuse the very leader that has to truncate that entry.
             recorded: self.membership.committed_identity(id),
             removed: self.membership.is_gone(id),
             seen: self.seen.borrow().get(&identity).copied(),
@@ -112,7 +111,7 @@ impl Endpoint {
     fn check_certificate(&self, id: u64, certificate: Option<&CertificateDer<'_>>) -> Result<(), Refusal> {
         let Some(certificate) = certificate else { return Ok(()) };
         if !self.membership.has_joined(self.me.id) {
-            // A new member cannot recognise its leader yet, so `until_cert_rejected` checks later.
+            // Defer the check to `until_cert_rejected`, since a new member does not know its peers yet.
             return Ok(());
         }
         let here = self.membership.member(id).map(|member| member.peer_addr);
@@ -191,8 +190,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns the ids to assign to a new process at a member's address, if the *committed* membership
-    /// records its disk. An uncommitted entry could still be truncated, and its id given to another process.
+    /// Returns the cluster id and member id for the new process at `target`'s address, if the *committed*
+    /// membership records its disk. An uncommitted entry could be truncated, and its id given to another.
     pub fn name_for(
         &self,
         (target, node): (u64, &Member),
@@ -209,7 +208,7 @@ impl Endpoint {
             ));
         }
         if !self.membership.leads() {
-            // Only a leader assigns member ids: a lagging follower may know the process by a removed id.
+            // Refuse on a follower, whose stale membership may list this disk under an id that was removed.
             return Err(format!("{addr} has no name yet: its leader will name it"));
         }
         if self.membership.committed_identity(target).is_none_or(|recorded| recorded.differs(identity)) {

@@ -17,8 +17,8 @@ pub struct KnownSender {
     pub seen: Option<Start>,
 }
 
-/// Accepts or refuses a hello. This member may lag behind the log. So it accepts an unknown sender that has
-/// this member's id and disk right, and a sender that is too new for the local `format_level`.
+/// Accepts or refuses a peer's handshake. Because this member's log may lag, it accepts an unknown sender
+/// that names this member's id and disk correctly, and a sender that is too new for the local `format_level`.
 pub fn judge(
     me: &Me,
     versions: &Versions,
@@ -46,7 +46,7 @@ pub fn judge(
     if !hello.starts.are_plausible() {
         return Err(Refusal::SetBack(hello.starts.last().number));
     }
-    // Require at least the minimum format level, since a leader raises an old cluster to it without asking.
+    // Require support for `FORMAT_LEVEL_MIN`, to which a leader raises an old cluster without asking members.
     let needed = format_level.max(FORMAT_LEVEL_MIN);
     if versions.format_level_max < needed {
         return Err(Refusal::Other(level_error("the member that connects", versions, needed)));

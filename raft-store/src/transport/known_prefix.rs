@@ -31,7 +31,7 @@ where
     let end = endpoint.confirmations.log_of_voter(target, term);
     let has_acknowledged = |index: u64| endpoint.contacts.has_acknowledged(target, term, index);
     let prev: Option<LogId> = request.prev_log_id.filter(|prev| !has_acknowledged(prev.index));
-    // The follower's log end may be stale, but a false conflict only makes the leader resend entries.
+    // Predict a conflict past the follower's last known entry. If that is wrong, entries are only resent.
     if let Some(end) = end.or(last_log.map(Into::into))
         && let Some(log_id) = prev.filter(|prev| *prev > end || prev.index > end.index)
         && !has_acknowledged(end.index + 1)
@@ -44,7 +44,7 @@ where
     };
     let last =
         prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
-    // Record the skipped entries as acknowledged, so that a later conflict is detected as data loss.
+    // Record the entries that are not sent as acknowledged, so that a later conflict counts as data loss.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }

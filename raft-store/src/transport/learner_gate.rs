@@ -21,7 +21,7 @@ type Request = AppendEntriesRequest<TypeConfig>;
 #[derive(Default)]
 pub struct LearnerGate {
     held: Option<Request>,
-    /// The previous entry and commit index of the last empty request that this gate produced.
+    /// The `prev_log_id` and commit index of the last append that this gate passed on without entries.
     told: Option<(Option<LogId>, Option<LogId>)>,
 }
 
@@ -35,7 +35,7 @@ impl LearnerGate {
                 held.vote = request.vote;
                 self.pass(held, to_voter)
             }
-            // Not contiguous: openraft has restarted elsewhere in the log, and resends what it still needs.
+            // Drop any held entries: openraft has moved elsewhere in the log, and resends those it needs.
             Some(_) | None => self.pass(request, to_voter),
         }
     }

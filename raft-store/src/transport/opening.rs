@@ -30,8 +30,8 @@ use tokio::time::{sleep_until, timeout};
 
 /// How long a logged refusal is suppressed, since a refused process retries many times a second.
 const LOG_COOLDOWN: Duration = Duration::from_secs(60);
-/// The timeout for dialling the IPs at which a member was last seen. It is below [`HELLO_TIMEOUT`], so that a
-/// silent one cannot hide the result of dialling the member's recorded address.
+/// The timeout for connecting to the IPs at which a member was last seen. It is below [`HELLO_TIMEOUT`], so
+/// that an IP that never responds cannot hide the result of connecting to the member's recorded address.
 const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
 /// Most refusal reasons that are remembered to suppress duplicate log lines.
 const REASONS_MAX: usize = 64;
@@ -67,7 +67,7 @@ pub async fn open(
     };
     let mut frames = frames(stream);
     let sent = frames.send(Bytes::from(encode(greeting))).await;
-    // Read even if the write failed: a peer that rejects our certificate gives the reason only now.
+    // Read the reply even if sending failed: a peer that rejects our certificate gives its reason there.
     let answer = match (next_greeting(&mut frames).await, sent) {
         (Some(answer), _) => answer.map_err(|error| failed("greeting", &error))?,
         (None, Err(error)) => return Err(failed("greeting", &error)),
@@ -240,7 +240,7 @@ async fn first(frames: &mut Frames) -> io::Result<BytesMut> {
 /// Sends a plain-text refusal to a peer that connects without TLS.
 async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
     let mut frames = frames(Stream::Plain(socket));
-    // Read and discard the frame. Otherwise the kernel may drop our response when the socket is closed.
+    // Read the peer's greeting first: closing a socket with unread data can discard our response.
     first(&mut frames).await?;
     let refusal = Refusal::Other(
         "it accepts only TLS connections: give this controller --peer-tls-cert, --peer-tls-key and --peer-ca"

@@ -66,7 +66,7 @@ impl OtherClusters {
         self.told_by.lock().take()
     }
 
-    /// If this cluster was restored, records another cluster's hello, and describes the restore in `refusal`.
+    /// If this cluster was restored from a backup, says so in `refusal`, and records the sender of `hello`.
     pub fn refuse<T>(&self, hello: &Hello, extensions: &[(u16, Vec<u8>)], refusal: &mut Greeting<T>) {
         let Some(own) = self.own.lock().clone() else { return };
         refusal.extensions.push((RESTORE_ORIGIN, encode(&own)));

@@ -1,4 +1,4 @@
-//! A pool of one idle append connection per voter, which saves a new leader up to three round trips.
+//! A pool of one idle replication connection per voter, so that a new leader saves up to three round trips.
 
 use super::client::connect;
 use super::endpoint::Endpoint;

@@ -198,7 +198,7 @@ pub enum Request {
     RaiseFormatLevel {
         level: u32,
     },
-    /// Never sent. It keeps the positions of the later variants.
+    /// Never sent. This placeholder keeps the encoded numbers of the later variants unchanged.
     Unused,
     Pulse(Pulse),
     /// Padding that tests whether the link can carry a message of this size.
@@ -216,7 +216,6 @@ pub enum Reply {
     Transferred(Result<(), String>),
     Proposed(Result<Answer, ProposeRefusal>),
     ReadIndex(Option<ReadIndexReply>),
-    /// The peer could not handle the request.
     Failed(String),
     MembersChanged(Result<MemberChanged, MemberError>),
     MayLead(bool),
@@ -226,7 +225,7 @@ pub enum Reply {
     ChecksumAccepted(Result<bool, MemberError>),
     /// Whether the format level has changed.
     FormatLevelRaised(Result<bool, MemberError>),
-    /// Never sent. It keeps the positions of the later variants.
+    /// Never sent. This placeholder keeps the encoded numbers of the later variants unchanged.
     Unused,
     Pulse(Pulse),
     Probe,
@@ -350,7 +349,7 @@ impl From<AppendResult<TypeConfig>> for StreamReply {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Into::into)),
-            // Drop openraft's hint of where the follower's log ends: `super::known_prefix` predicts it.
+            // Do not send openraft's hint of where this log ends: the leader predicts it (`known_prefix`).
             Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
             Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
