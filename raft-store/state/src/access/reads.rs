@@ -21,7 +21,7 @@ pub impl<R: ReadState> View<R> {
         Ok(false)
     }
 
-    /// Returns the digests of removed machines' tokens whose key URLs stay valid, for the name `machine`.
+    /// Returns the digests of access tokens that removed machines named `machine` left as valid URL issuers.
     fn retired_issuers_of(&self, machine: &str) -> Result<Vec<Vec<u8>>, StateError> {
         let rows = self.0.scan(Table::RetiredIssuers, &[], None, ACCESS_TOKENS_MAX)?.into_iter();
         Ok(rows.filter(|(_, name)| name == machine.as_bytes()).map(|(digest, _)| digest).collect())
@@ -36,7 +36,7 @@ pub impl<R: ReadState> View<R> {
         self.named_rows(Table::AccessTokens, ACCESS_TOKENS_MAX)
     }
 
-    /// Returns the number of access tokens, or `None` if they are not indexed by name yet.
+    /// Returns the number of access tokens, or `None` until the index of tokens by name has been built.
     fn indexed_access_tokens(&self) -> Result<Option<u64>, StateError> {
         self.number(Table::Meta, row_keys::ACCESS_TOKEN_COUNT, "the number of access tokens")
     }

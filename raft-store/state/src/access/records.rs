@@ -26,9 +26,10 @@ appended_field!(KeyRevocation, closes_below: u64, issuer: Option<String>, delete
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRevocation {
     pub index: u64,
-    /// When the revocation is swept. This is its time in the index `key_revocation_ends`.
+    /// When the sweep deletes this revocation. The index `key_revocation_ends` lists it under this time.
     pub forget_at_ms: u64,
-    /// Release 0.7 closes connections whose token predates this log index. Unused otherwise; at most `index`.
+    /// Proxies of release 0.7 close the connections whose token was issued before this log index. Later
+    /// releases only maintain the field. It never exceeds `index`.
     pub closes_below: u64,
     /// The [`issuer_id`] whose quota the revocation counts against. `None` if an administrator made it.
     pub issuer: Option<String>,

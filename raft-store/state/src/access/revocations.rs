@@ -33,7 +33,7 @@ pub(crate) fn revoke_key_tokens(
     Ok(Changed(true))
 }
 
-/// Marks the revocation that this entry wrote as a key deletion, which hides the key's earlier output.
+/// Records a key's deletion in its revocation row, so that the output of its earlier backends is hidden.
 pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     let row = row_keys::key_revocation(namespace, name, None, None);
     let revocation = cx.view().key_revocation(&row)?;

@@ -1,4 +1,4 @@
-//! Applies the alarm commands, and `unkeep`, which also deletes an alarm that would restart its key.
+//! Applies the alarm commands, and the command that stops keeping a key running, which may delete its alarm.
 
 use super::commands::AlarmCommand;
 use super::reads::AlarmReads;

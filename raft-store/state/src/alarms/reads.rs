@@ -46,7 +46,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
     }
 
-    /// Returns up to `limit` rows of `unsaved_alarms` after the [`holdfast_tables::row_keys::pair`] `after`.
+    /// Returns up to `limit` rows of the table `unsaved_alarms`, starting after the row key `after`.
     fn unsaved_alarms(
         &self,
         after: &[u8],
@@ -55,7 +55,7 @@ pub impl<R: ReadState> View<R> {
         self.records(Table::UnsavedAlarms, &row_keys::after(after.to_vec()), None, limit, key_of)
     }
 
-    /// Returns the state of the writes that `alarm` waits for. Both `apply` and the proposing leader use it.
+    /// Returns whether the writes of the backend that ended `alarm` are saved, lost or still pending.
     fn alarm_results(
         &self,
         namespace: &str,
@@ -77,7 +77,7 @@ pub impl<R: ReadState> View<R> {
         if self.held_key(&key, now_ms)?.is_some_and(|held| held.token == token) {
             return Ok(AlarmResults::InUse { token });
         }
-        // Keep waiting for a live home drone that cannot save: the store may be down for every drone.
+        // Writes on a live drone that cannot save are not lost yet: the store may be down for every drone.
         let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
             HomeState::Declared => true,
             _ if alarm.on_loss != OnLoss::Resume => false,

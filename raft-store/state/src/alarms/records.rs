@@ -24,13 +24,13 @@ pub struct AlarmRecord {
     /// The log index at which the alarm was set, or `None` once a backend has set or read it. A backend that
     /// started before that index (its fencing token is smaller) cannot change the alarm.
     pub unread_since: Option<u64>,
-    /// Whether a backend tried to change the alarm without reading it. The alarm then does not keep it awake.
+    /// Whether a backend tried to change this alarm without reading it. If so, it may be stopped as idle.
     pub is_passed_over: bool,
     /// The alarms queued to replace this one when it ends, earliest first.
     pub later: Vec<LaterAlarm>,
 }
 
-/// An alarm that is queued behind another, because it was set without knowledge of the other.
+/// An alarm that is queued behind a key's current alarm, because whoever set one did not know of the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LaterAlarm {
     pub at_ms: u64,
@@ -55,8 +55,8 @@ impl AlarmRecord {
         self.unread_since.is_some_and(|index| index > token)
     }
 
-    /// Returns the alarms that remain after the backend with `token` sets `wanted` (`None` deletes) at log
-    /// index `index`. The request replaces only alarms that the backend can know of.
+    /// Returns the key's alarms after the backend with fencing token `token` sets the alarm `wanted` (`None`
+    /// deletes) at log index `index`. Alarms that the backend cannot have seen are kept.
     pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
         let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
         let is_unread = self.is_unread_by(token);
@@ -109,7 +109,7 @@ impl AlarmRecord {
 /// `unsaved_alarms/{namespace}\0{name}`: a finished alarm, remembered until its backend's writes are saved.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct UnsavedAlarm {
-    /// This field and the next three are copied from the ended [`AlarmRecord`].
+    /// The name of the ended alarm's template.
     pub template: String,
     pub template_id: u64,
     pub tag: String,

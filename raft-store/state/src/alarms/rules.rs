@@ -27,7 +27,7 @@ use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
 use holdfast_types::KeyConfig;
 
-/// Maximum per-template alarm cursors that one entry reads. It allows for cursors of deleted templates.
+/// Maximum number of per-template scan cursors that one log entry reads, with room for deleted templates.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
 
 pub(super) fn wake_key(
@@ -185,7 +185,7 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
     let held = cx.view().key(&key.namespace, &key.name)?;
     let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
     let mut due = Due { version: 0, at_ms: cx.now_ms };
-    // Carry over the restart back-off, or a backend that sets an immediate alarm and crashes would evade it.
+    // Apply the key's restart back-off, so that a crashing backend cannot evade it with an immediate alarm.
     if let Some((id, last)) = cx.view().last_backend(&key)?
         && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
     {
@@ -213,7 +213,6 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
     Ok(())
 }
 
-/// Returns true if `key` has a rung alarm that uses `template`.
 pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
     let alarm = cx.view().alarm(&key.namespace, &key.name)?;
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
@@ -237,7 +236,7 @@ pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<()
     if !ended.was_started_by_alarm() || !has_finished {
         return Ok(());
     }
-    // An alarm that the backend moved before doing its work must also be remembered until that work is saved.
+    // If the backend has already moved or deleted the alarm that started it, track that alarm until a save.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(namespace, name)?
         && alarm.rung_index.is_some_and(|index| index < ended.token)

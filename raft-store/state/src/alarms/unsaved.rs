@@ -30,7 +30,7 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         return Ok(false);
     };
     let key = &backend.key;
-    // Merge with the key's earlier unsaved alarm, if any, which must be waiting for the same working copy.
+    // Merge with the key's earlier unsaved alarm, if any: both wait for a save of the same local files.
     let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
     let unsaved = UnsavedAlarm {
         template: from.name.clone(),

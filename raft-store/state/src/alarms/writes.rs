@@ -77,7 +77,7 @@ pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
     cx.put(Table::Meta, row_keys::ALARM_COUNTS, counts);
 }
 
-/// If only its alarm keeps the key running, stops keeping it running and restarts its backend's idle timer.
+/// Drops a keep-running rule that only the key's alarm had set, and restarts the backend's idle timer.
 fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
     if !cx.view().key_rules(namespace, name)?.is_by_alarm {
         return Ok(());

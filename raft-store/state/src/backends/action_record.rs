@@ -17,10 +17,10 @@ pub struct ActionRecord {
 pub enum PendingAction {
     Spawn {
         target: SpawnTarget,
-        /// The drone's clock at its last heartbeat before the key was acquired. A Plane drone counts its
-        /// deadlines from this value. A Holdfast drone gets the same instant on its current process's clock.
+        /// The drone's clock at its last heartbeat before the key was acquired. A Plane drone counts the
+        /// lease from this value. For a Holdfast drone, `lease_from_ms` recomputes it when sending.
         local_time_ms: i64,
-        /// The cluster time that matches `local_time_ms`. The spawn expires `soft_terminate_ms` later.
+        /// The cluster time of the drone's last heartbeat. The spawn expires `soft_terminate_ms` later.
         heartbeat_at_ms: u64,
         /// The lease durations when the key was acquired.
         lease: LeaseConfig,
@@ -40,7 +40,7 @@ pub enum SpawnTarget {
     /// Send the spawn once, to this session of a Plane drone. Plane could otherwise start the backend twice.
     Session {
         session: String,
-        /// The IP address of the session for which the key was acquired. Later sessions must match it.
+        /// The drone's IP address when the key was acquired. The spawn is resent only to the same address.
         address: String,
     },
 }

@@ -43,8 +43,8 @@ pub(crate) fn terminate(
     Ok(Changed(request_termination(cx, backend_id, backend, kind, reason)?))
 }
 
-/// Requests a backend's termination, unless it has terminated. An earlier request that is at least as hard is
-/// repeated instead. Returns true if an action was queued, and false if a queued one suffices.
+/// Requests a backend's termination, unless it has terminated. An earlier request that is at least as hard
+/// (kill versus graceful stop) takes precedence. Returns true if it queued or scheduled a new order.
 pub(crate) fn request_termination(
     cx: &mut Context,
     backend_id: &str,
@@ -55,7 +55,7 @@ pub(crate) fn request_termination(
     if backend.has_ended() {
         return Ok(false);
     }
-    // A pending idle termination cannot stand in for this one, since the drone may ignore it. Cancel it.
+    // Cancel any pending termination for idleness: the drone may ignore that order, so it does not suffice.
     cancel_idle_end(cx, &mut backend)?;
     let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
     let (kind, reason) = asked.unwrap_or((kind, reason));
@@ -135,8 +135,8 @@ pub(crate) fn revoke_tokens(cx: &mut Context, backend_id: &str, user: &str) -> C
         if is_recent(&revocations[oldest]) {
             return Err(full("the number of revoked users of this backend"));
         }
-        // Dropping the oldest revocation would make its tokens valid again, so widen it to all users. Other
-        // users' tokens of that age have expired anyway, if they had the default lifetime.
+        // Make room by extending the oldest revocation to all users, since dropping it would make its tokens
+        // valid again. Other users' tokens that are this old have expired, given the default lifetime.
         revocations.drain(..oldest);
         Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
     }

@@ -7,7 +7,7 @@ use holdfast_types::Labels;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spawn {
     pub backend_id: String,
-    /// The caller chose the id. It stays reserved for a while after the backend has ended.
+    /// Whether the caller chose the backend id. Such an id stays reserved for a while after the backend ends.
     pub id_supplied: bool,
     pub cluster: String,
     pub pool: String,

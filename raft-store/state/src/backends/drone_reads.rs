@@ -107,7 +107,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// Returns what a key with the default ttl requires of a drone, or `None` if the cluster is not formed.
+    /// Returns the conditions for a drone to take a key with the default ttl. `None` in an unformed cluster.
     fn demand(&self) -> Result<Option<Demand>, StateError> {
         let level = self.format_level()?;
         Ok(self.cluster()?.map(|cluster| Demand::new(cluster.lease, level)))

@@ -34,13 +34,13 @@ pub struct DroneRecord {
     pub drain_deadline_ms: Option<u64>,
     /// This incarnation is shutting down and takes no new backends. The next incarnation clears the flag.
     pub stopping: bool,
-    /// The time under which the index `drones_heard` lists this drone. It was set by the registration, by a
-    /// heartbeat at most [`crate::backends::HEARD_REINDEX_MS`] before the latest, or by a sweep that found
-    /// the drone silent.
+    /// The time under which the index `drones_heard` lists this drone. Registration sets it, heartbeats
+    /// update it once it lags by [`crate::backends::HEARD_REINDEX_MS`], and so does a sweep that finds the
+    /// drone silent.
     pub heard_indexed_at_ms: Option<u64>,
     /// The drone's latest session supports keys with their own ttl.
     pub own_leases: bool,
-    /// The digest of the drone's live backends. Set once a drone with `own_leases` has listed its backends.
+    /// A hash of the ids of the drone's live backends. Set once a drone with `own_leases` has listed them.
     pub backends_digest: Option<BackendsDigest>,
     /// The state by which placement ranks the drone; `None` below format level 3. Use [`Self::scheduling`].
     pub scheduling: Option<SchedulingState>,
@@ -52,7 +52,6 @@ pub struct DroneSession {
     pub id: String,
     /// The IP address that the drone connected from, or empty if unknown.
     pub address: String,
-    /// The log index of the entry that registered the session.
     pub registered_index: u64,
     /// The session's backend list was applied, or the session was resumed. Until then the drone gets no
     /// actions and no new backends. Always true for a Plane drone, which sends no list.
@@ -88,7 +87,7 @@ impl DroneRecord {
         store.is_none() || store == self.scheduling().condition.code_store()
     }
 
-    /// Changes the scheduling state. The default is not stored, since format level 2 lacks the field.
+    /// Changes the scheduling state. A default state is stored as `None`, as format level 2 lacks the field.
     pub fn change_scheduling(&mut self, change: impl FnOnce(&mut SchedulingState)) {
         change(self.scheduling.get_or_insert_default());
         self.scheduling.take_if(|scheduling| *scheduling == SchedulingState::default());

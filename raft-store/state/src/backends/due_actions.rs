@@ -40,8 +40,8 @@ pub impl<R: ReadState> View<R> {
         let Some(drone) = self.drone(drone_id)?.filter(|drone| drone.session.id == session) else {
             return Ok(due);
         };
-        // Deadlines use the drone process's clock, so a spawn needs a heartbeat first. Other actions wait
-        // too, since the session sends actions in order and would never go back to a skipped one.
+        // Send nothing before a Holdfast drone's first heartbeat, which gives the clock for a spawn's
+        // deadlines. Other actions wait too, since they are sent in order and a skipped spawn would be lost.
         let may_act = drone.session.is_listed && (drone.is_plane() || drone.heartbeat.is_some());
         if limit == 0 || !may_act {
             return Ok(due);

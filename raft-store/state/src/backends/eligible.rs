@@ -5,7 +5,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_types::LeaseConfig;
 use holdfast_types::lease::heartbeat_ms;
 
-/// A Holdfast drone that misses this many heartbeats is refused new backends. Controllers avoid it sooner.
+/// A Holdfast drone that misses this many heartbeats is refused new backends. Proposers skip it even earlier.
 const HEARTBEATS_MISSED_MAX: u64 = 10;
 
 /// The requirements that a key's ttl places on a drone, such as the age of its last heartbeat.

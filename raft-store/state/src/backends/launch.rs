@@ -46,7 +46,7 @@ extensible!(RunOptions {
     code: FORMAT_LEVEL_CODE,
 });
 
-/// Marks the typed encoding, as its first field. The older encoding has its JSON there, which is never empty.
+/// The first field of a `Launch` in its typed encoding. The older encoding begins with nonempty JSON instead.
 const TYPED_MARK: &str = "";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,7 +98,7 @@ impl Launch {
         }
     }
 
-    /// Sets the key's variables. Only the typed encoding stores them, so templates with `key_env` use it.
+    /// Sets the key's environment variables. Only a `Launch` in the typed encoding, not JSON, stores them.
     #[must_use]
     pub fn with_key_env(mut self, key_env: BTreeMap<String, String>) -> Self {
         self.options.key_env = key_env;

@@ -2,7 +2,6 @@
 
 use holdfast_tables::{DAY_MS, HOUR_MS};
 
-/// The default retention of a terminated backend's record.
 pub const TERMINATED_KEEP_MS_DEFAULT: u64 = HOUR_MS;
 /// A backend that ends with an error this soon after being scheduled has failed to start, even if ready.
 pub const START_FAILS_MS: u64 = 10_000;
@@ -29,8 +28,8 @@ pub const SUPPLIED_ID_KEEP_MS: u64 = 30 * DAY_MS;
 pub const HEARD_REINDEX_MS: u64 = 10_000;
 /// The default lifetime of a connection token, and its maximum at format level 1.
 pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
-/// How long a user's revocation is kept at format level 1; later levels may then merge it with others. It
-/// exceeds the default token lifetime, since the clock that set a token's expiry may lead the next leader's.
+/// How long a revocation of a user's tokens is kept at format level 1, or stays unmerged at later levels. It
+/// is twice the default token lifetime, to allow for clock skew between successive leaders.
 pub const REVOCATION_KEEP_MS: u64 = 2 * CONNECTION_TOKEN_VALID_MS;
 /// Maximum number of users with revoked tokens per backend.
 pub const REVOKED_USERS_MAX: usize = 1000;
@@ -39,5 +38,4 @@ pub const REVOKED_USERS_MAX: usize = 1000;
 pub const KEEP_ALIVE_COVERS_MS: u64 = 15_000;
 /// How long a soft termination is delayed, so that proxies first stop routing key URLs to the backend.
 pub const DRAIN_REQUESTS_MS: u64 = 200;
-/// Maximum number of actions that one read returns for a drone's session.
 pub const ACTIONS_PER_READ_MAX: usize = 256;

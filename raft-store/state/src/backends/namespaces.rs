@@ -57,7 +57,7 @@ pub(crate) fn index_backend(
             SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
         }
     };
-    // The oldest backend's namespace owns the subdomain. The backfill may index an older backend later.
+    // Give the subdomain to the namespace of its oldest backend. Backends may be indexed out of order.
     if backend.token < record.first_token {
         record.is_confined &= record.namespace == *namespace;
         (record.namespace, record.first_token) = (namespace.clone(), backend.token);
@@ -100,8 +100,8 @@ fn index_unless_indexed(cx: &mut Context, id: &str, backend: &BackendRecord) -> 
     }
 }
 
-/// Indexes the next batch of backends after the id `after`, and stores the cursor. Skips backends that a
-/// restored state has already indexed.
+/// Adds the next batch of backends after the id `after` to the namespace index, and stores the cursor. Skips
+/// backends that are already indexed, as in a state restored from a backup.
 pub(crate) fn backfill(cx: &mut Context, after: Option<&str>) -> Result<(), StateError> {
     let (backends, next) = cx.view().backends("", after, SWEEP_RECORDS_MAX)?;
     for (id, backend) in &backends {

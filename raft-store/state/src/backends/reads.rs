@@ -13,7 +13,7 @@ pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
-    /// Returns the namespace, name and token of each renewed key, except keys that left the renewal round.
+    /// Returns the namespace, name and token of each key in `renewal`, except any that have left its group.
     fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
@@ -55,7 +55,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the last backend of a free key with its id, if it failed to start.
     fn failed_start(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
-        // Filter, because from format level 3 on `FailedStarts` has the last backend of every free key.
+        // Check that the start failed: from format level 3 on, `FailedStarts` lists any key's last backend.
         Ok(recorded_last_backend(self, key)?.filter(|(_, last)| last.failed_to_start()))
     }
 
@@ -99,7 +99,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
     }
 
-    /// Returns the backend that [`Self::find_backend`] finds, with its id.
+    /// Returns the id and record of the backend that holds `key`. Refuses one from a different `template`.
     fn backend_for(
         &self,
         key: &KeyConfig,
@@ -201,7 +201,7 @@ pub impl<R: ReadState> View<R> {
             && let Some((_, later)) = found.last()
             && let Some(id) = later.start.as_ref().and_then(|start| start.previous.clone())
             && let Some(earlier) = self.backend(&id)?
-            // Stop at a reused id: once a record is deleted, another caller may supply its id.
+            // Stop if the "previous" backend is not older: its id was reused after its record was deleted.
             && earlier.token < later.token
         {
             found.push((id, earlier));
@@ -225,7 +225,7 @@ fn recorded_last_backend(
     Ok(view.backend(&id)?.map(|backend| (id, backend)))
 }
 
-/// Returns the id of the backend in a held key's `record`. Refuses another tag, and a key that is a lock.
+/// Returns the id of the backend that holds a key. Refuses if the tags differ or a program holds the key.
 pub(crate) fn holder_id(key: &KeyConfig, record: KeyRecord) -> CommandResult<String> {
     match record.holder {
         // Check the tag first: a mismatch is final, even if the backend is terminating.

@@ -61,7 +61,8 @@ pub struct BackendRecord {
     pub terminate_action: Option<(u64, u32)>,
     /// The latest reports about the backend's connections. `None` without `max_idle_seconds`.
     pub activity: Option<ActivityRecord>,
-    /// The time under which the index `backend_ends` lists the backend: [`Self::ends_at_ms`] when written.
+    /// The time under which the index `backend_ends` lists the backend. This is the value that
+    /// [`Self::ends_at_ms`] had when the record was last written.
     pub end_indexed_at_ms: Option<u64>,
     /// The key's consecutive [failed starts](Self::failed_to_start), including this one once it has ended.
     pub failed_starts: u32,
@@ -89,8 +90,8 @@ pub struct BackendDrone {
     /// The id of the drone's data directory when the key was acquired, or `None` for a Plane drone. Only a
     /// drone with the same data directory can report that the backend has ended.
     pub data_id: Option<String>,
-    /// The spawn was sent to a Plane drone more than once, so two processes may have been started. A `terminated` report
-    /// does not free the key.
+    /// The spawn was sent to a Plane drone more than once, so two processes may have been started. A
+    /// `terminated` report does not free the key.
     pub spawn_repeated: bool,
 }
 
@@ -288,7 +289,7 @@ pub struct SubdomainRecord {
 /// The drone's last report of a backend's connections (its activity notice), and a proxy's last keep-alive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ActivityRecord {
-    /// The drone process that sent the last activity notice, or empty. Each has its own `activity_id`s.
+    /// The drone process that sent the last activity report, or empty. `activity_id` is counted per process.
     pub incarnation: String,
     /// The activity notice's sequence number. A notice that arrives out of order is ignored.
     pub activity_id: i64,

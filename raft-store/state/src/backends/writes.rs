@@ -89,7 +89,7 @@ pub(crate) fn index_terminated(cx: &mut Context, id: &str, backend: &BackendReco
     }
 }
 
-/// Frees up to `limit` caller-supplied backend ids reserved until `until_ms`. Returns true if there were any.
+/// Releases up to `limit` caller-supplied backend ids that expire by `until_ms`. Returns true if any did.
 pub(crate) fn forget_supplied_ids(cx: &mut Context, until_ms: u64, limit: usize) -> Result<bool, StateError> {
     let ids = take_due(cx, Table::SuppliedEnds, until_ms, limit)?;
     let any = !ids.is_empty();

@@ -21,8 +21,8 @@ pub enum TlsCommand {
     Install { names: BTreeSet<String>, pem: SecretText, validity: Validity },
     /// Removes the operator's own certificate from one name.
     Uninstall { name: String },
-    /// Requests the lease to order a due name's certificate, with a random `id`. If the name needs no work or
-    /// has reached a rate limit, reschedules or deletes its record instead.
+    /// Requests the lease to order the certificate of `name`; `id` is a random lease id. If no order is
+    /// needed or a rate limit is reached, reschedules or deletes the name's record instead.
     Lease { name: String, controller: u64, id: u64 },
     /// Advances the order for `name`. Accepted only while `lease` is the id of the name's latest lease.
     Step { name: String, lease: u64, step: OrderStep },

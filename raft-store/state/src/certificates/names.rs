@@ -246,7 +246,7 @@ fn forget_tls_name(cx: &mut Context, name: &str, revision: u64) -> Result<(), St
     Ok(())
 }
 
-/// Changes the name's certificates under a new revision, which proxies follow. The caller stores `record`.
+/// Applies `change` to a name's certificates, as a new revision for proxies. The caller stores `record`.
 pub(super) fn bump_pems_revision(
     cx: &mut Context,
     name: &str,

@@ -27,8 +27,8 @@ const RARE_PRECHECK_MS: u64 = 120_000;
 /// The retry delay after the CA tried an address at which no proxy responds. It is short, since the CA may
 /// pick another address next time. Rate limits still apply.
 const AFTER_DEAD_ADDRESS_MS: u64 = 10_000;
-/// After this many CA refusals in a row over a dead proxy address, retries use the full back-off. Let's
-/// Encrypt pauses an account's orders for a name at about 1,000.
+/// After this many consecutive refusals by the CA, even a refusal due to a dead proxy address gets the full
+/// back-off. Let's Encrypt pauses an account's orders for a name after about 1,000.
 const UNLUCKY_REFUSALS_MAX: u32 = 200;
 /// The minimum time between two leases to order a name's certificate, whatever the lease holder requests.
 const WAIT_MS_MIN: u64 = 1_000;
@@ -66,7 +66,7 @@ fn subdomains_row(cx: &Context, name: &str, record: &TlsName) -> Result<Option<V
     let is_below = names.iter().filter_map(|own| own.strip_prefix('*')).any(|suffix| name.ends_with(suffix));
     let counts = cx.format_level >= FORMAT_LEVEL_HOST_CHECKS && is_below && record.issued.is_none();
     let (true, Some(namespace)) = (counts, &record.namespace) else { return Ok(None) };
-    // The zero byte, which begins no namespace, keeps this row apart from an hourly row with the same time.
+    // Prefix the namespace with a zero byte, so that this weekly row cannot collide with an hourly row.
     Ok(Some(row_keys::timed(end_of_week_ms(tls_now_ms(cx)?), &[&[0], namespace.as_bytes()].concat())))
 }
 
@@ -124,7 +124,7 @@ impl OrderProgress {
     fn wait_for(&mut self, limit: ReachedLimit, controller: u64) {
         self.lease = None;
         self.next_at_ms = limit.until_ms;
-        // Keep the CA's refusal as the failure: it is more useful to an operator than the resulting limit.
+        // Record the rate limit as the failure, unless that would hide a more useful refusal by the CA.
         if self.failure.as_ref().is_none_or(|failure| !failure.kind.is_refusal()) {
             self.failure =
                 Some(OrderFailure { kind: FailureKind::Limited, reason: limit.reason, controller });
@@ -190,7 +190,7 @@ pub(super) fn order_step(cx: &mut Context, name: &str, id: u64, step: &OrderStep
             record.progress.succeed(bounded(renew_at_ms.min(next_check_ms), now_ms));
         }
         OrderStep::Failed { kind, ref reason, not_before_ms } => {
-            // An order is stored before the CA validates it, so an unstored one cannot count as failed there.
+            // Uncount an order that failed before it was stored, since the CA validates only stored orders.
             let is_stored = record.progress.order.is_some();
             if !kind.is_refusal() && lease.has_begun && !is_stored {
                 record.progress.attempts.pop();

@@ -26,7 +26,7 @@ pub impl<R: ReadState> View<R> {
         self.records(Table::TlsNames, &row_keys::after(after.into()), None, limit, text)
     }
 
-    /// Returns a name's certificates. Any change moves their row, so `record` must be of the same version.
+    /// Returns a name's certificates. `record` must come from this view, since any change moves their row.
     fn tls_pems(&self, record: &TlsName) -> Result<TlsPems, StateError>
     where
         R: ConsistentState,

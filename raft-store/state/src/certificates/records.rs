@@ -59,7 +59,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns when to order a replacement for an operator's certificate, so that the name always has one.
+    /// Returns when to order a replacement for an operator's certificate: shortly before it expires.
     pub fn succession_ms(self) -> u64 {
         self.not_after_ms - (self.not_after_ms.saturating_sub(self.not_before_ms) / 3).min(WEEK_MS)
     }
@@ -105,7 +105,7 @@ pub struct OrderProgress {
     pub failure: Option<OrderFailure>,
     /// The number of [refusals](FailureKind::is_refusal) since the last success.
     pub refusals: u32,
-    /// The number of failed attempts, other than refusals by the CA, since the last certificate was issued.
+    /// The number of consecutive failed attempts that were not refusals by the CA. It sets the back-off.
     pub setbacks: u32,
     /// When each recent unsuccessful order stops counting against the hourly limit. An order counts from its
     /// beginning, since a lease holder that dies reports no failure.

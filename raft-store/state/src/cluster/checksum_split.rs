@@ -22,7 +22,7 @@ pub(crate) fn note_checksum_split(
     let mut split = match &cx.checksums.split {
         None => ChecksumSplit { index, values: Vec::new() },
         Some(known) if known.index == index => known.clone(),
-        // Keep the recorded checksum mismatch, since resolving it also settles those at other indexes.
+        // Ignore a mismatch at a second log index: resolving the recorded mismatch settles both.
         Some(_) => return Ok(Changed(false)),
     };
     for (member, value) in values {

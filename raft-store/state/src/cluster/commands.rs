@@ -25,8 +25,8 @@ pub struct FormCluster {
     pub max_ttl_ms: Option<u64>,
 }
 
-// The field order is the stored format. Only append optional fields. A new cluster applies this command at
-// the first format level, so it would refuse a field of a later level.
+// The field order is the stored format. Only append optional fields, and give them `FORMAT_LEVEL_FIRST`: a
+// new cluster applies this command at that level, and would refuse a field of a later one.
 extensible!(FormCluster {
     cluster_id, token_secret, lease, terminated_keep_ms, key_events_kept, format_level, admin_digest;
     max_ttl_ms: FORMAT_LEVEL_FIRST,

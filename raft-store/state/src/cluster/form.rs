@@ -30,7 +30,7 @@ pub(crate) fn form_cluster(cx: &mut Context, form: &FormCluster) -> CommandResul
         max_ttl_ms: form.max_ttl_ms,
     };
     if let Some(mut restored) = cx.view().restored()? {
-        // Keep the backup's settings. Take a new id and secret, so old drones and tokens show as foreign.
+        // Keep the backup's settings but not its id and secret, to tell old drones and tokens from new ones.
         record.lease = restored.lease;
         record.max_ttl_ms = restored.max_ttl_ms;
         record.terminated_keep_ms = restored.terminated_keep_ms;

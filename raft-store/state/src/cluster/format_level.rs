@@ -6,7 +6,7 @@ use holdfast_tables::codec::check_level;
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{StateError, Table, row_keys};
 
-/// Sets the format level. The rest of this entry already writes the new level's layouts.
+/// Sets the format level. It takes effect at once, even for the remaining writes of this log entry.
 pub(super) fn set_format_level(cx: &mut Context, level: u32) -> Result<(), StateError> {
     check_level(level, || format!("the log sets the format level {level}"))?;
     cx.txn.put(Table::Meta, row_keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());

@@ -9,7 +9,7 @@ use crate::templates::{
 };
 use holdfast_tables::{Table, count_down};
 
-/// Stores a template's new current version. `stands_for` is as in [`TemplateVersion::stands_for`].
+/// Stores a template's new current version. `stands_for` is the version that an automatic rollback copies.
 pub(crate) fn put_template(
     cx: &mut Context,
     name: &str,

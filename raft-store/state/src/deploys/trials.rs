@@ -75,7 +75,7 @@ pub(crate) fn judge_trial(
     if has_failed && start.is_evidence && !cx.view().lacked_files(backend, drone)? {
         trial.strikes += strikes_for(cx, backend, drone);
     }
-    // Confine the trial to this key: the version may have corrupted its files, and even an undo can fail.
+    // Let no other key try the version: it may have corrupted this key's files, and restoring them can fail.
     if cx.format_level >= FORMAT_LEVEL_UNDO
         && has_failed
         && start.is_evidence

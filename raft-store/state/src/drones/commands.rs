@@ -80,7 +80,7 @@ pub struct RegisterDrone {
     pub session: String,
     /// Member id of the controller that serves the session.
     pub controller: u64,
-    /// Take over the drone's name even if its last process was recently active, since that session is dead.
+    /// Whether to take the drone's name even from a recently active process. Set if its session is dead.
     pub take_over: bool,
     pub offer: Offer,
     pub version: String,

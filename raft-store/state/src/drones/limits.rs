@@ -16,11 +16,9 @@ pub const LOST_DRONES_MAX: usize = 10_000;
 pub const DRONE_ID_MAX: i32 = i32::MAX;
 /// Maximum number of backends that one entry terminates at their time limits.
 pub const ENDS_PER_ENTRY_MAX: usize = 512;
-/// Maximum number of backends on drained drones that one entry terminates.
 pub const DRAIN_ENDS_PER_ENTRY_MAX: usize = 512;
 /// Maximum number of drones past their drain deadline that one entry handles.
 pub const DRAINS_PER_ENTRY_MAX: usize = 512;
-/// Maximum number of a lost drone's backends whose keys one entry frees.
 pub const LOST_BACKENDS_PER_ENTRY_MAX: usize = 512;
 pub const HEARTBEATS_PER_ENTRY_MAX: usize = 1024;
 pub const RENEWALS_PER_ENTRY_MAX: usize = 4096;
@@ -34,6 +32,6 @@ pub const DIGESTED_BACKENDS_MAX: u64 = 65_536;
 /// Maximum number of pending actions that a registration searches for spawns that the drone has missed.
 pub const RESUME_ACTIONS_MAX: usize = 16;
 /// Maximum number of items (`FromDrone::items`) in one batch of drones' commands. The state machine enforces
-/// it. Proposers keep each command within the limit for its kind above, so that it fits.
+/// it. Proposers keep each single command within its own, smaller limit, so that it fits in a batch.
 pub const BATCH_ITEMS_MAX: usize = 8192;
 const _: () = assert!(RENEWALS_PER_ENTRY_MAX < BATCH_ITEMS_MAX && ACKS_PER_ENTRY_MAX < BATCH_ITEMS_MAX);

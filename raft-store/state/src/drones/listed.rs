@@ -24,7 +24,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
     }
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
-        // Keep a spawn that was queued during this session, since it has not been delivered yet.
+        // Delete the spawn order as delivered, unless it was queued in this session and so is still unsent.
         if let Some(backend) = backend.filter(|backend| backend.token < drone.session.registered_index) {
             delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
         }
@@ -87,7 +87,7 @@ fn handle_absent(
     if backend.drone.data_id == drone.data_id {
         delete_action(cx, drone_id, (token, SPAWN_SUB))?;
     } else {
-        // This drone cannot end a backend that was started from another disk, perhaps on another machine.
+        // Drop all orders for the backend: it was started from another disk, so this drone cannot end it.
         delete_actions_of(cx, &backend)?;
     }
     put_backend(cx, id, &mut backend);
@@ -108,15 +108,15 @@ fn redirect_spawn(
     let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
         return Ok(false);
     };
-    // The drone may have been downgraded, or restarted without `--isolate-backends`.
+    // Do not resend the spawn if the drone has lost `--isolate-backends` through a restart or a downgrade.
     if launch.needs_isolation() && !drone.isolates_backends() {
         return Ok(false);
     }
     if !drone.can_fetch_code(cx.view().code_store(launch)?.as_deref()) {
         return Ok(false);
     }
-    // `due_actions` sends no spawn past this deadline, so give up too, or a connect would find a backend that
-    // never starts.
+    // Do not resend a spawn past its soft deadline. `due_actions` would never deliver it, and a connect would
+    // find a backend that never starts.
     let is_late = cx.now_ms.saturating_sub(*heartbeat_at_ms) >= lease.soft_terminate_ms;
     if backend.termination_asked.is_some() || is_late || !cx.view().awaits_start(id, backend)? {
         return Ok(false);

@@ -27,7 +27,7 @@ pub struct Listing {
     drone_id: i32,
     session: String,
     data_id: Option<String>,
-    /// The drone may later reconnect without listing its backends, so orders to kill one must be stored.
+    /// Whether the drone may reconnect without listing its backends. If so, kill orders must be stored.
     may_resume: bool,
     /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
     absent: BTreeMap<String, u64>,
@@ -99,7 +99,7 @@ impl Listing {
             if backend.termination_asked.is_some() && !must_end {
                 self.ending.push(item.backend.clone());
             }
-            // A listed state proves that the drone has stored the spawn. Otherwise it may not have.
+            // Count the spawn order as received only if the drone lists a state, which proves it was stored.
             if item.state.is_some() && backend.state().status() == BackendStatus::Scheduled {
                 self.received.push(item.backend.clone());
             }

@@ -92,8 +92,8 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Comm
     Ok(Registered { drone_id })
 }
 
-/// Returns true if the drone's `offered` digest of its backends lacks only the latest spawns, and those can
-/// still be sent. The drone then need not list its backends. This is common if it reconnects under load.
+/// Returns true if the drone's `offered` digest of its backends differs from the `known` one only by recent
+/// spawns that can still be sent, as is common under load. The drone then need not list its backends.
 fn lacks_only_spawns(
     cx: &Context,
     drone_id: i32,
@@ -114,9 +114,9 @@ fn lacks_only_spawns(
     }))
 }
 
-/// Resends unacknowledged spawns to a reconnected drone of the Plane project. Their deadlines use its wall
-/// clock, so they stay valid. The drone may then start a backend twice, so the backend is marked first. A
-/// spawn that cannot be repeated is deleted, although the drone may have received it.
+/// Resends unacknowledged spawns to a reconnected Plane drone; their deadlines use its wall clock and stay
+/// valid. Sets `spawn_repeated` on each backend, since the drone may start it twice. A spawn that cannot be
+/// resent is deleted, although the drone may have received it.
 fn repeat_spawns(cx: &mut Context, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);

@@ -98,8 +98,8 @@ fn report_one(
     Ok((outcome, has_changed))
 }
 
-/// Replaces a backend's `lost` state with the reported one if the drone ended it in time but reported after
-/// the key's expiry, as after an outage. Neither state blames the program, so earlier decisions stay valid.
+/// Replaces a backend's `lost` state if its drone reports late, as after an outage, that it ended the backend
+/// because the key was expiring. Neither state blames the program, so earlier decisions stay valid.
 fn correct_lost(
     cx: &mut Context,
     id: &str,

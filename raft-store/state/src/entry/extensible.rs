@@ -114,6 +114,6 @@ where
     if !is_present {
         return Ok(T::default());
     }
-    // Reject an encoded default: it would pass the format level check, but fail on an older replica.
+    // Reject a default value marked as set: it would pass the format level check, but fail on old replicas.
     Some(T::decode(decoder)?).filter(is_set).ok_or(DecodeError::Other(UNKNOWN_FIELD))
 }

@@ -3,8 +3,8 @@ use holdfast_keys::{KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 
-/// The encoded result of a command (`results.rs`). Peers send it and idempotency records store it, so its
-/// layout is a format.
+/// The encoded result of a command (see `results.rs`). Its layout must stay compatible, because controllers
+/// send it to each other and idempotency records store it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     Done,
@@ -32,7 +32,7 @@ pub enum Outcome {
         updated: bool,
         remaining: u64,
     },
-    /// A program holds the key under this lease, which counts from the request.
+    /// A program has locked the key. The lease's deadlines count from when the program sent its request.
     Locked {
         token: u64,
         lease: LeaseConfig,
@@ -114,7 +114,7 @@ pub enum Refusal {
          operator decides: see \"holdfast cluster status\", then run \"holdfast cluster accept-checksum\""
     )]
     ChecksumsDiffer { index: u64 },
-    /// [`crate::log::Command::AcceptChecksum`] names no value that can be accepted.
+    /// [`crate::log::Command::AcceptChecksum`] names a checksum that is not part of a recorded mismatch.
     #[error("{0}")]
     Checksum(String),
     /// The requested format level cannot be set.
@@ -122,7 +122,7 @@ pub enum Refusal {
     FormatLevel(String),
     #[error("the cluster's format level does not support this yet: see \"holdfast cluster format-level\"")]
     LevelTooLow,
-    /// A connect found the key locked by a program, or a lock request found any holder, even itself.
+    /// A connect found the key locked by a program, or a lock request found the key held, even by its sender.
     #[error("the key is held by {holder:?}")]
     Held {
         /// The holding backend's id, or the holding program's name.

@@ -49,7 +49,7 @@ pub fn catch_refusal<T>(result: CommandResult<T>) -> Result<Result<T, Refusal>, 
 /// Whether the command changed the state. False if the state already was as requested.
 pub struct Changed(pub bool);
 
-/// Whether the request met its precondition, such as holding a certificate's lease or a store's epoch.
+/// Whether the command's precondition held, such as that its certificate lease or store epoch is current.
 pub struct Accepted(pub bool);
 
 /// Whether the token or claim that the command names held the lock.
@@ -58,7 +58,7 @@ pub struct WasHeld(pub bool);
 /// Whether this entry formed the cluster.
 pub struct Formed(pub bool);
 
-/// Nothing was done, because a round's members or a store's epoch changed after the proposer read them.
+/// Nothing was done, because a renewal round's keys or a store's epoch changed after the proposer read them.
 pub struct Stale;
 
 /// A kept key cannot start with its template's current version, and waits for the next one.
@@ -74,7 +74,6 @@ pub struct Drained {
     pub remaining: u64,
 }
 
-/// A template's new version, and the number of kept keys that use the template.
 pub struct Stored {
     pub version: u64,
     pub kept_keys: u64,
@@ -100,7 +99,6 @@ pub enum Acquisition {
 #[error("unexpected outcome {0:?}")]
 pub struct UnexpectedOutcome(pub Box<Outcome>);
 
-/// A result that can be decoded from an [`Outcome`].
 pub trait FromOutcome: Sized {
     fn from_outcome(outcome: Outcome) -> Result<Self, UnexpectedOutcome>;
 }

@@ -20,7 +20,7 @@ pub(crate) fn apply_replicas(
 ) -> CommandResult<Outcome> {
     let mut record = cx.view().copies()?;
     match command {
-        // Ignore a `Reserve` inside `Confirmed`: it names no save, and would bypass the proposer's checks.
+        // Reject a `Reserve` inside `Confirmed`: it has no save to confirm, and would bypass proposer checks.
         ReplicasCommand::Confirmed { command, .. }
             if matches!(command.action, FilesAction::Reserve { .. }) =>
         {

@@ -40,7 +40,7 @@ pub(super) fn change_files(
         }
         _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
     };
-    // Refuse to reopen files that a failed start wrote: a new generation would prevent undoing that start.
+    // Refuse to reopen files that a failed start wrote to, since its writes could then not be rolled back.
     if matches!(change, FilesChange::Reopen { .. }) && lasting_undo_point(cx, key)?.is_some() {
         return Ok(FilesVerdict(Verdict::Changed, Box::new(before)));
     }
@@ -64,7 +64,7 @@ pub(super) fn change_files(
     }
     store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
     if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(cx.now_ms) {
-        // This drone is still reporting unsaved files after a take-over, so extend the time allowed for that.
+        // Extend a restored cluster's wait for unsaved files, since this drone is still reporting some.
         store.awaited_until_ms = cx.now_ms.saturating_add(cx.cluster()?.ceiling_ms());
     }
     if record.loss != before.loss

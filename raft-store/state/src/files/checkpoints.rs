@@ -32,9 +32,9 @@ fn refused(why: impl Into<String>) -> CommandResult<FilesVerdict> {
     Err(Refusal::Checkpoint(why.into()).into())
 }
 
-/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. It is dated
-/// `now_ms`, since the files have not changed since. If there are too many unnamed checkpoints, evicts the
-/// oldest. Those in `spared` are neither counted nor evicted.
+/// Retains the latest save for [`crate::files::ASKED_SAVE_KEPT_MS`] as an unnamed checkpoint. The checkpoint
+/// is dated `now_ms`, as the files are unchanged since the save. Evicts the oldest unnamed checkpoint if
+/// there are too many. Saves in `spared` are neither counted nor evicted.
 fn keep_head(record: &mut FilesRecord, epoch: u64, now_ms: u64, spared: &[SaveId]) {
     let Some(head) = head_to_keep(record, epoch) else { return };
     let saves = &mut record.checkpoints.saves;
@@ -110,7 +110,7 @@ pub(super) fn apply_checkpoint(
         CheckpointAction::Name(name) => {
             name_head(&mut record, name, store.epoch).map_err(Refusal::Checkpoint)?
         }
-        // Refuse during a restore, which may need a save's objects that garbage collection would delete.
+        // Refuse these actions during a restore: they could let garbage collection delete a save it needs.
         CheckpointAction::Forget(_) | CheckpointAction::KeepHead | CheckpointAction::Pause
             if paused_by.is_some() || is_reserved(cx, key)? =>
         {
@@ -149,7 +149,7 @@ pub(super) fn apply_checkpoint(
             if let Some(name) = template {
                 view.usable_template(&key.namespace, name)?;
             }
-            // Refuse while a backend starts, since it would claim the files for its own template again.
+            // Refuse a new owner while a backend starts, since opening the files would overwrite the owner.
             if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }

@@ -49,7 +49,7 @@ pub(super) fn apply_code(
             )));
         }
         CodeAction::Begin => record.checkpoints.pause = Some(pause_for(cx, cx.at.index, CODE_UPLOAD_MS)),
-        // A retried commit must not pin the save again, because its deletion may have begun.
+        // Ignore a retried commit. It must not pin the save again, since its deletion may have begun.
         CodeAction::Commit(save)
             if record.head == Some(save) || record.checkpoints.saves.values().any(|it| *it == save) => {}
         CodeAction::Commit(save) => {

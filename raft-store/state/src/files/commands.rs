@@ -14,8 +14,8 @@ pub enum ReplicasCommand {
     Directory {
         member: u64,
         directory: Option<DirectoryId>,
-        /// The Raft voter sets, as the member saw them after the format level was raised. Used only if the
-        /// replicas' record has no voters yet. They are then current, as any change would have been recorded.
+        /// The Raft voter sets that the member saw after the format level was raised. They initialize a
+        /// replicas' record without voters, which is safe since any later change would have filled it in.
         voters: Vec<Vec<u64>>,
     },
     /// An operator lets this member's promotion or removal go ahead before the replicas have every save.
@@ -40,7 +40,7 @@ pub enum FilesAction {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,
     },
-    /// In a restored cluster, a drone has reopened the records of all keys whose unsaved files it has.
+    /// Records that a drone has reported all of its unsaved files to this restored cluster.
     Listed {
         data_id: String,
     },
@@ -85,7 +85,7 @@ pub enum CodeAction {
     Begin,
     /// Makes the uploaded save the latest, and pins it against garbage collection.
     Commit(Save),
-    /// Unpins unused code saves. If none remain, a drone may delete the code, with this log index as token.
+    /// Unpins unused saves of the code. If none remain, a drone may delete it, fenced by this entry's index.
     Release,
 }
 

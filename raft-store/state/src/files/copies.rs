@@ -82,7 +82,7 @@ pub(super) fn require_head(
         required.save = record.head;
     }
     let opens = matches!(change, FilesChange::Open { .. } | FilesChange::Reopen { .. });
-    // Reject opening the files at an outdated save: too few of the responding replicas had the newest.
+    // Reject an open at an outdated save, which occurs if too few reachable replicas had the newest one.
     if opens && record.is_open && record.head_id() < required_id {
         return Ok(false);
     }

@@ -33,7 +33,7 @@ pub(super) fn update_checkpoints(
     }
     let may_expire = !record.checkpoints.saves.is_empty() && key.namespace != CODE_NAMESPACE;
     if may_expire && record.checkpoints.paused_by(cx.now_ms).is_none() && !is_reserved(cx, key)? {
-        // Saves are dated by the leader's wall clock, which cluster time lags behind.
+        // Compute the cutoff from the leader's wall clock, which dates the saves. Cluster time lags it.
         let oldest_ms = cx.view().leader_wall_ms(cx.now_ms)?.saturating_sub(ASKED_SAVE_KEPT_MS);
         let mut needed = exempt_saves(cx, key)?;
         needed.extend(record.head_id());

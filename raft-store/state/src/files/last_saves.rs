@@ -34,8 +34,8 @@ pub(super) fn keep_last_save(
         let obsolete = versions.last_saves.iter().position(is_obsolete);
         let kept = &mut versions.last_saves;
         if let Some(at) = obsolete.or((kept.len() >= LAST_SAVES_MAX).then_some(0)) {
-            // Remove the oldest or obsolete pin and its checkpoint. A checkpoint that a user has requested
-            // since then has a later date, and so stays.
+            // Unpin an obsolete save, or else the oldest, and remove its checkpoint. If a user has requested
+            // the same save since, the checkpoint has a later date and is kept.
             let dropped = kept.remove(at).save;
             saves.retain(|name, save| *save != dropped || !is_unnamed(name, save));
         }
@@ -45,8 +45,8 @@ pub(super) fn keep_last_save(
     change_key_versions(cx, key, keep)
 }
 
-/// Pins the save that would undo a new backend's start, once that backend has saved. Unpins it when the files
-/// are replaced. `before` and `record` are the record before and after the change.
+/// Pins the save from before a new backend's start once that backend has saved, so that the start can be
+/// undone. Unpins it when the files are replaced. The change turned the record `before` into `record`.
 pub(super) fn keep_undo_point(
     cx: &Context,
     key: &KeyConfig,
@@ -61,7 +61,7 @@ pub(super) fn keep_undo_point(
             saves.entry(id.to_string()).or_insert(save);
         }
     } else if !last_saves(cx, key)?.contains(&id) {
-        // Unpin the restored save, unless a user has requested it since, which gave it a later date.
+        // Unpin the save that was restored. A checkpoint that a user requested has a later date, and stays.
         saves.retain(|name, save| *name != id.to_string() || save.as_of_ms != head.as_of_ms);
     }
     Ok(())

@@ -9,7 +9,7 @@ pub const UNDOS_MAX: usize = 1_000;
 pub const UNDOS_CHECKED: usize = 4;
 /// How long a key's starts stay paused for a restore of its files, unless a controller renews the pause.
 pub const RESTORE_PAUSE_MS: u64 = 15_000;
-/// How long an upload of code may take, and how long its save then waits for a version to name it.
+/// How long an upload of code may take, and how long the code is then kept for a template version to use.
 pub const CODE_UPLOAD_MS: u64 = 6 * 60 * 60 * 1000;
 /// How many of a template's latest uploads stay pinned while they wait for a version to use them.
 pub const CODE_UPLOADS_KEPT: usize = 4;

@@ -35,7 +35,7 @@ pub(super) fn move_files(
     };
     let is_held = cx.view().held_key(key, cx.now_ms)?.is_some();
     let may_stay_open = cx.format_level >= FORMAT_LEVEL_UNSAVED_MOVES && before.is_current(source.epoch);
-    // Do not move while a failed start's writes still have to be undone. The undo is valid only in its epoch.
+    // Do not move the files before a failed start's writes are rolled back: a move would void the rollback.
     let awaits_undo = lasting_undo_point(cx, key)?.is_some();
     if (before.is_open && !may_stay_open) || is_held || awaits_undo || !source.awaited.is_empty() {
         return respond(Verdict::Unavailable, before);
@@ -88,8 +88,8 @@ pub(super) fn adopt(
     }
     let stored = cx.view().files(key)?;
     if stored.as_ref().is_some_and(|record| record.store != CLUSTER_STORE) {
-        // Keep the key's saves here although its record names another store. The record comes from a backup,
-        // and the key may have moved back since.
+        // Keep the key's saves in the built-in store although its record names another store. The record
+        // comes from a backup, and the key may have moved back since.
         return Ok(Accepted(true));
     }
     let earlier = cx.view().required_save(key)?.unwrap_or_default();

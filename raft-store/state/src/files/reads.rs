@@ -73,7 +73,7 @@ pub impl<R: ReadState> View<R> {
     fn home_state(&self, record: &FilesRecord, ttl_ms: u64, now_ms: u64) -> Result<HomeState, StateError> {
         let Some(home) = &record.home else { return Ok(HomeState::Gone) };
         let lost = self.lost_drone(&home.cluster, &home.drone)?.filter(|lost| lost.at_ms >= home.since_ms);
-        // A drone that was declared lost may have been restarted since, with its files or without.
+        // A drone that was declared lost counts as back once it has restarted and still has the files.
         let has_returned = |drone: &DroneRecord| {
             !record.has_save_problem(SaveProblemKind::Missing)
                 && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
@@ -125,7 +125,7 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-/// Returns true if `drone` uses the record's store or, as after a move, an earlier store of this cluster.
+/// Returns true if `drone` uses the store in `record`, or an older store that this cluster also owns.
 fn can_save(
     view: &View<impl ReadState>,
     drone: &DroneRecord,

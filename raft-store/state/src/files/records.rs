@@ -43,7 +43,7 @@ pub struct RequiredSave {
     pub save: Option<Save>,
     /// The key has moved to another store, so the replicas delete its saves.
     pub has_moved: bool,
-    /// A restored cluster may lack later saves of the key. The key's next start records that as a loss.
+    /// Whether the restore may have lost newer saves of the key. If so, its next start records a data loss.
     pub may_have_lost: bool,
 }
 
@@ -65,7 +65,7 @@ pub struct FilesStoreRecord {
     pub bytes: u64,
     /// How many times a key has resumed without its home drone's unsaved writes.
     pub losses: u64,
-    /// The last cluster whose operator stopped waiting for a drone that might have an earlier epoch's files.
+    /// The id of the last cluster that gave up waiting for a drone's unsaved files from before a take-over.
     pub given_up_by: Option<String>,
     /// The log index at which a drone last came back after the wait for its unsaved files had ended. Keys
     /// that started before then may have missed that drone's saves.
@@ -94,8 +94,8 @@ impl FilesStoreRecord {
 
 impl OneVersion for Undo {}
 
-/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a template version never
-/// serves. The row outlives a trial and the backend's record. An obsolete row may stay until a row is added.
+/// `undos/{namespace}\0{name}`: the save to restore if a key's first backend of a new template version never
+/// serves. The row outlives the backend's record and any trial. Obsolete rows are deleted when one is added.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Undo {
     pub backend_id: String,
@@ -106,8 +106,8 @@ pub struct Undo {
 }
 
 impl Undo {
-    /// Returns the fencing token for restoring the save: the backend's plus 1. No holder has it, since tokens
-    /// are log indexes, and the entry that opened the backend's files comes before the next holder's.
+    /// Returns the fencing token for restoring the save: the failed backend's token plus 1. No holder has it:
+    /// tokens are log indexes, and the entry that opened the files precedes the next acquisition.
     pub fn restoring_token(&self) -> u64 {
         self.generation.token.saturating_add(1)
     }

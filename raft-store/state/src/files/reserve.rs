@@ -9,7 +9,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_UPLOADED_RESTORES;
 use holdfast_types::KeyConfig;
 
-/// Returns true if a restore may lock an always-running key: it is paused, or has no files in this store.
+/// Returns true if a key that is kept running may be locked for a restore: it is paused or has no files here.
 fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, StateError> {
     if cx.format_level < FORMAT_LEVEL_UPLOADED_RESTORES {
         return Ok(false);
@@ -36,7 +36,7 @@ pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> Comma
     let lease = cx.cluster()?.lease;
     let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
     let token = hold(cx, key, held, holder, lease.expiry_ms, None)?;
-    // Take a kept key off the start queue, so that resuming it does not make it due before the lock ends.
+    // Take a kept key off the start queue, so that the leader cannot try to start it while it is locked.
     kept_key_started(cx, key, 0)?;
     Ok(Grant { token, lease })
 }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 #[derive(PartialEq)]
 pub(crate) enum Departure {
     DeclaredLost,
-    /// Another data directory took the drone's name. This ends the wait only before the store's take-over.
+    /// A drone with another data directory took the name. Ignored for stores that this cluster already owns.
     Replaced,
 }
 
@@ -79,7 +79,7 @@ pub(crate) fn stop_awaiting(cx: &mut Context, drone: &DroneRecord, why: Departur
     let Some(data_id) = &drone.data_id else { return Ok(()) };
     let cluster_id = cx.cluster()?.cluster_id.clone();
     for (url, mut store) in cx.view().files_stores()? {
-        // In a restored cluster, the drone may be declared lost before the store has been taken over.
+        // Also give up on the drone for its store if this restored cluster has yet to take that store over.
         let is_to_be_taken =
             store.cluster_id != cluster_id && drone.scheduling().condition.files_store() == Some(&url);
         if is_to_be_taken || (why == Departure::DeclaredLost && store.awaited.contains(data_id)) {

@@ -31,7 +31,7 @@ use holdfast_types::run_options::ReadyCheck;
 pub struct DueUndo {
     pub key: KeyConfig,
     pub store: String,
-    /// The token that may replace the files while the undo is due, like a lock's fencing token.
+    /// The fencing token with which a drone may replace the key's files to roll back the failed start.
     pub token: u64,
     pub save: SaveId,
 }
@@ -47,7 +47,7 @@ pub impl<R: ReadState> View<R> {
         }
     }
 
-    /// Returns up to `limit` rows of `undos` from the row key `start`, including void undos.
+    /// Returns up to `limit` rollbacks of failed starts from the row key `start`, including obsolete ones.
     fn undos(&self, start: &[u8], limit: usize) -> Result<Vec<(KeyConfig, Undo)>, StateError> {
         self.records(Table::Undos, start, None, limit, key_of)
     }
@@ -62,7 +62,7 @@ pub impl<R: ReadState> View<R> {
         Ok(self.undo_subject(key, &undo)?.map(|_| undo.save))
     }
 
-    /// Returns the undo's backend, if still recorded, and the key's files record. `None` if the undo is void.
+    /// Returns the backend that `undo` rolls back, if recorded, and its files record. `None` if obsolete.
     fn undo_subject(
         &self,
         key: &KeyConfig,
@@ -76,8 +76,8 @@ pub impl<R: ReadState> View<R> {
                 let may_still_open = !backend.has_ended() && record.generation < undo.generation;
                 !backend.may_have_served() && (has_opened || may_still_open)
             }
-            // The backend's record is gone. Had it served, its undo would have been deleted, except below
-            // format level 6. So exclude keys last opened below 6, which have no version history.
+            // The backend's record is gone. From format level 6 on, serving would have deleted the undo. So
+            // require a version history, which only keys that were opened at level 6 or later have.
             None => {
                 has_opened
                     && self.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS
@@ -148,7 +148,7 @@ pub(crate) fn undo_for(
     }
     let Some(record) = cx.view().files(key)? else { return Ok(None) };
     let Some(store) = cx.view().owned_files_store(&record.store)? else { return Ok(None) };
-    // Require the current store epoch: the store may have a newer save than a record from a backup.
+    // Treat a record from an older store epoch as incomplete: it is from a backup, and may miss newer saves.
     let is_complete = record.is_current(store.epoch) && !record.is_open && !record.is_damaged;
     let generation = Generation { epoch: store.epoch, token: cx.at.index };
     let save = if is_complete { record.head_id() } else { None };
@@ -196,8 +196,8 @@ pub(super) fn lasting_undo_point(cx: &Context, key: &KeyConfig) -> Result<Option
 
 /// Stores a key's undo, and deletes some undos that have become void.
 pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result<(), StateError> {
-    // From format level 6 on, an undo is deleted once its backend serves or its save is restored. Few void
-    // ones remain, so check only a few.
+    // From format level 6 on, check only a few rows for obsolete undos. They are rare, since an undo is
+    // deleted once its backend serves or its save is restored.
     let checked = if cx.format_level < FORMAT_LEVEL_KEY_VERSIONS { UNDOS_MAX } else { UNDOS_CHECKED };
     let mut others = 0;
     for (other, earlier) in cx.view().undos(&[], checked)? {

@@ -28,7 +28,7 @@ pub(super) fn update_versions(
         FilesChange::Open { continues, .. } => {
             let Some((id, backend)) = cx.view().last_backend(key)? else { return Ok(()) };
             let Some(from) = backend.template else { return Ok(()) };
-            // If the backend continues an unsaved working copy, an undo would discard its writes.
+            // Allow no rollback if the backend continues from unsaved local files, which it would discard.
             if !continues {
                 create_undo(cx, key, id, &from, before, record)?;
             }
@@ -40,8 +40,8 @@ pub(super) fn update_versions(
     }
 }
 
-/// Clears a key's version history that has only failed starts, once an operator or a backend without a
-/// template takes the files. They may now matter, so every later start must have the `files` option.
+/// Clears a key's version history of only failed starts when an operator or a backend without a template
+/// takes over the files. The files may then hold real data, so later starts must have the `files` option.
 fn forget_failed_starts(cx: &mut Context, key: &KeyConfig, change: &FilesChange) -> Result<(), StateError> {
     let view = cx.view();
     if cx.format_level < FORMAT_LEVEL_REQUIRED_FILES
@@ -108,8 +108,8 @@ fn replaced(cx: &mut Context, key: &KeyConfig, before: &FilesRecord, save: &Save
             return change_key_versions(cx, key, |versions| *versions = KeyVersions::default());
         }
         (SaveKind::Restore, Some(Undo { generation, .. })) => {
-            // Skip the template version whose start is undone. The exception is a rollback's copy of the
-            // version that the key already ran, since the original may have been deleted.
+            // Go back to the version from before the undone start. But keep that start's version if it is a
+            // rollback's copy of one that the key already ran, since the original may have been deleted.
             let keeps_copy = cx.format_level >= FORMAT_LEVEL_LASTING_UNDOS;
             known
                 .periods

@@ -66,8 +66,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. If
-/// the key cannot start with the current version, `version` is one higher, so it waits for the next.
+/// When the leader starts a free kept key: at `at_ms`, or as soon as its template is newer than `version`. To
+/// make a key wait for the template's next version, `version` is set to the current version plus one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,

@@ -187,8 +187,8 @@ pub(crate) fn schedule_restart(
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     let now_ms = cx.now_ms;
-    // The key is queued under a template version. Cap that at the current version, since the start queue is
-    // not read up to a version that is on trial.
+    // Queue the restart under at most the template's current version. The leader does not read the start
+    // queue beyond that version, so it would miss a key queued under a version on trial.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
         Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
             cx.view().template(template)?

@@ -14,7 +14,8 @@ pub enum KeySettingsCommand {
     Delete {
         namespace: String,
         name: String,
-        /// True for the last step. Until then the key is suspended, as its backend could set an alarm.
+        /// Whether this is the deletion's last step. Earlier steps suspend the key, since its backend could
+        /// still set an alarm that restarts it.
         is_last: bool,
     },
 }

@@ -237,7 +237,7 @@ pub enum Command {
     RaiseMaxTtl {
         max_ttl_ms: u64,
     },
-    /// Renews a client's locks ([`crate::log::RenewalPlan`]). The outcome is a `Batch` of one item per step.
+    /// Renews a client's locks as a [`crate::log::RenewalPlan`] planned. Returns one outcome per step.
     RenewLocks {
         client: LockClient,
         steps: Vec<RenewStep>,
@@ -298,7 +298,7 @@ impl Command {
             {
                 level
             }
-            // The encoding of format levels 1 and 2 cannot hold a digest without `own_leases`.
+            // Require format level 3 for a digest without `own_leases`, which levels 1 and 2 cannot encode.
             Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }
@@ -419,7 +419,7 @@ impl Command {
     }
 }
 
-/// Returns the format level of the newest field that is set in `condition`, if any is newer than the type.
+/// Returns the format level that the fields set in `condition` require, or `None` if it sets no newer field.
 fn condition_level(condition: &DroneCondition) -> Option<u32> {
     if condition.mounts_code {
         return Some(FORMAT_LEVEL_CODE);

@@ -48,7 +48,7 @@ pub impl<R: ReadState> View<R> {
         let name = name.unwrap_or_else(|| key.clone());
         let mut record = self.idempotency(&name)?;
         if record.is_none() && name != *key {
-            // Fall back to a record from format level 1. The digest rules out another namespace's request.
+            // Fall back to a record without a namespace, from format level 1, if it is of the same request.
             record = self.idempotency(key)?.filter(|record| record.body_digest == *body_digest);
         }
         Ok((name, record))

@@ -32,8 +32,8 @@ pub(super) fn apply_managed_claim(
     attempt: u64,
 ) -> CommandResult<Grant> {
     let grant = apply_claim(cx, lock, id, attempt)?;
-    // Mark the lock as released by its own program (managed) on a retry too, since the first attempt may
-    // predate the format level that records this.
+    // Mark the lock as managed, so that operators leave its release to the program. Do so on a retry too,
+    // since the first attempt may predate the format level that stores the mark.
     mark_managed(cx, &lock.key)?;
     Ok(grant)
 }

@@ -17,7 +17,7 @@ use holdfast_keys::{
 };
 use holdfast_tables::{ReadState, StateError, View};
 
-/// Maximum number of keys in one command. That many fill a log entry, which other drones must wait behind.
+/// Maximum number of keys in one renewal command, so that one drone's log entry does not delay other drones.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are identified by position, so every method must get the same `keys`.
@@ -72,7 +72,7 @@ impl RenewalPlan {
 }
 
 impl RenewalPlan<LockClient> {
-    /// Plans the renewal of a client's locks. The caller must renew any `Unknown` lock individually.
+    /// Plans the renewal of a client's locks. The caller individually renews any whose outcome is `Unknown`.
     pub fn of_locks<R: ReadState>(
         view: &View<R>,
         client: &LockClient,
@@ -95,8 +95,8 @@ impl<Owner> RenewalPlan<Owner> {
         renewer: Renewer,
         keys: &[&RenewKey],
     ) -> Result<Self, StateError> {
-        // Read the renewal rounds before the lease pages. If a round's serial is still the same when the
-        // command is applied, the pages that were read are then known to be current too.
+        // Read the renewal rounds before the pages that list their keys. If a round's `serial` is unchanged
+        // when the command is applied, the pages are then known to be current too.
         let rounds = view.rounds(renewer)?.rounds;
         let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
         for (row_key, page) in view.lease_pages(renewer)? {

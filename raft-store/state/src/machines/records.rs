@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 impl OneVersion for JoinTokenRecord {}
 impl OneVersion for MachineRecord {}
 
-/// `join_tokens/{SHA-256 of the secret, hexadecimal}`: a join token. Creating one deletes all expired ones.
+/// `join_tokens/{SHA-256 of the secret, hexadecimal}`: a join token. Expired rows go when a token is created.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JoinTokenRecord {
     /// The token's unique name.

@@ -89,7 +89,7 @@ fn remove_machine(cx: &mut Context, digest: &str) -> CommandResult<Changed> {
 fn retire_machine(cx: &mut Context, digest: &str) -> CommandResult<Changed> {
     let Some(machine) = cx.view().machine(digest)? else { return Ok(Changed(false)) };
     let mut issuers = cx.view().access_tokens()?;
-    // Do not retire expiring access tokens this way: the key URLs that they issued must not outlive them.
+    // Keep key URLs valid only for access tokens that never expire, as a URL must not outlive its issuer.
     issuers.retain(|(_, token)| {
         machine.owns(token) && token.grant.role == AccessRole::Admin && token.expires_at_ms.is_none()
     });

@@ -20,7 +20,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{ReadState, StateError, Table, row_keys};
 use holdfast_types::{BackendState, KeyConfig, StartCause};
 
-/// Acquires a key for a new backend. `template` is set once `StartReads::start_decision` has allowed a start.
+/// Acquires a key for a new backend. With a `template`, the caller must have checked `start_decision` first.
 pub(crate) fn acquire_for_backend(
     cx: &mut Context,
     acquire: &Acquire,
@@ -154,7 +154,7 @@ fn assign_key(
     let token = hold(cx, key, expired, holder, lease.expiry_ms, None)?;
 
     if ends_a_backend {
-        // Reload the drone, because the expired backend that `hold` has ended may have been on it.
+        // Reload the drone's record, which changed if the key's expired backend was on the same drone.
         drone = cx.view().known_drone(drone_id)?;
     }
     drone.backend_count += 1;

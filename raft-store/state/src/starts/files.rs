@@ -50,8 +50,8 @@ pub impl<R: ReadState> View<R> {
         let record = self.files(key)?.filter(|record| !record.is_deleted());
         Ok(match record.and_then(|record| record.checkpoints.template).as_deref() {
             None => false,
-            // The tenant's own program had the files. A script that it left, such as `~/.profile`, could
-            // steal secrets.
+            // Keep a template with secrets away from files that a tenant's own program wrote: a script left
+            // there, such as `~/.profile`, could steal the secrets.
             Some(TENANTS_PROGRAM) => template.is_some() && launch.has_secrets(),
             owner => owner != template,
         })
@@ -155,7 +155,7 @@ pub impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let start_scope = record.start_scope(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: start_scope == StartScope::OnlyAtHome, ..files });
-        // Allow a start if the record is from a backup: only a drone can see if the store has newer saves.
+        // Never refuse on a files record from a backup: only a drone can see if the store has newer saves.
         let is_unavailable = start_scope == StartScope::Unavailable && record.is_current(store.epoch);
         Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
     }
@@ -187,7 +187,7 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
         Some(save_problem) if save_problem.kind == SaveProblemKind::Pending => {
             (format!("is still saving them: {}", save_problem.message), true)
         }
-        // Do not suggest `drones lost` for a live drone: each of its other keys could get a second backend.
+        // Do not suggest `drones lost`: the drone is alive, so each of its other keys could run twice.
         Some(save_problem) => {
             (format!("can neither start the key nor save them: {}; {restore}", save_problem.message), false)
         }
@@ -197,8 +197,8 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
     Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
 }
 
-/// Returns a refusal if a change of template version must wait for a save or an undo of the key's files. If a
-/// trial's refusal is not `is_brief`, the proposer starts the current version instead.
+/// Returns a refusal if a change of template version must wait until the key's files are saved or restored.
+/// If a version on trial is refused without `is_brief`, the proposer starts the current version.
 fn deploy_refusal(
     view: &View<impl ReadState>,
     key: &KeyConfig,
@@ -213,7 +213,7 @@ fn deploy_refusal(
         return Ok(Some(refusal));
     }
     let changes_template = match &need.start.workload {
-        // Check the key's versions too: after `GiveTo`, a template owns files that it has never run with.
+        // Count a template as new if the key has no history with it, even if it was given the files.
         Workload::Template(name) if record.is_open && view.format_level()? >= FORMAT_LEVEL_LASTING_UNDOS => {
             record.checkpoints.template.as_ref() != Some(name) || view.key_versions_of(key, name)?.is_none()
         }
@@ -230,8 +230,8 @@ fn deploy_refusal(
     let cause = if need.is_trial {
         "a version on trial starts only after the previous backend's final save"
     } else if is_brief
-        // Wait for the save only if the last backend has ended. The wait must be bounded, because no other
-        // version can start instead.
+        // Outside a trial, wait for the final save only once the last backend has ended. This bounds the
+        // wait, which matters because no other version can start instead.
         && last.as_ref().is_some_and(|last| last.has_ended())
         && view.format_level()? >= FORMAT_LEVEL_SAVED_DEPLOYS
     {

@@ -5,5 +5,4 @@ pub const FAILED_ON_MAX: usize = 8;
 /// How long after a failed start the rollback of its file changes is overdue. Below format level 7, a key
 /// without a recorded template version then starts anyway.
 pub const UNDO_WAIT_MS: u64 = 2 * TRIAL_SAVE_WAIT_MS;
-/// Maximum number of candidate drones in an acquisition.
 pub const CANDIDATES_MAX: usize = 2;

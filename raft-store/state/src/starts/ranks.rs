@@ -66,7 +66,7 @@ pub struct Rank {
 }
 
 impl Rank {
-    /// Returns true if this drone has no known problem and, download aside, ranks as well as `home`.
+    /// Returns true if this drone has no known problem and, but for the download, ranks no worse than `home`.
     pub fn is_worth_a_move_from(self, home: Self) -> bool {
         let with_files = Self { is_away_from_files: false, ..self };
         !self.is_suspect() && with_files <= home
@@ -149,7 +149,7 @@ impl Need {
             }
         }
         let has_memory = scheduling.has_memory_for(start.memory_bytes, 0);
-        // Never retest a demoted drone with a key that has just failed, or with a version on trial.
+        // Retest a demoted drone only with a key that has not just failed and is not trying a new version.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
         let demotion = scheduling.demotion(&self.namespace, &start.workload);
         (has_memory || !scheduling.condition.limits_memory).then(|| Rank {

@@ -13,7 +13,7 @@ use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_types::StartCause;
 
-/// Extra idle time for a trial's backend: the trial passes only after a heartbeat and the leader's check.
+/// Extra idle time for a canary backend, to cover the heartbeat and the leader's check that end its trial.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 /// Builds a spawn from the template, and acquires the key as for any other backend.
@@ -26,7 +26,7 @@ pub(crate) fn start_template(
         && let Some(current) = cx.view().template(name)?.filter(|it| !it.template.serves(&key.namespace))
         && await_next_version(cx, key, name, current.version)?
     {
-        // Postponing the key until the next version changed the state, so the result cannot be a refusal.
+        // Return `Deferred`, not a refusal: postponing the key wrote to the state, and a refusal must not.
         return Ok(Err(Deferred));
     }
     let current = match cx.view().start_decision(key, name, &start.by, cx.now_ms)? {
@@ -80,7 +80,7 @@ pub(crate) fn start_template(
     let acquire =
         Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
     let acquired = acquire_for_backend(cx, &acquire, Some(from), cause);
-    // Defer a kept key whose files this version may not use, unless a version on trial might use them.
+    // Make a kept key wait for the next version if this one may not use its files and none is on trial.
     if matches!(acquired, Err(CommandError::Refused(Refusal::FilesNotAsked | Refusal::ForeignFiles)))
         && start.by == Starter::Leader
         && cx.view().trial(name)?.is_none()

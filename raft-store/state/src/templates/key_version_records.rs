@@ -35,8 +35,8 @@ pub struct LastSave {
 pub struct VersionPeriod {
     /// The generation of the period's first save.
     pub from: Generation,
-    /// The `as_of_ms` of the last save before the period. A restored save keeps its time but gets a new id,
-    /// so only the time tells which period it is from.
+    /// The time (`as_of_ms`) of the last save before this period. It assigns a restored save to its period,
+    /// since a restored save keeps its time but gets a new id.
     pub after_ms: u64,
     /// The template version, or `None` if a save was restored whose version is not known.
     pub version: Option<u64>,

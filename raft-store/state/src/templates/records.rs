@@ -29,7 +29,6 @@ pub struct Template {
     pub launch: Launch,
     pub lifetime_limit_seconds: Option<u32>,
     pub max_idle_seconds: Option<u32>,
-    /// The ttl that the template's keys request.
     pub ttl_ms: Option<u64>,
     /// The `HOST[:PORT]` of the template's key URLs.
     pub key_domain: Option<String>,
@@ -48,8 +47,8 @@ pub struct Template {
 }
 
 impl Template {
-    /// Applies the `current` version's restrictions to this version, for a key that is pinned to it. Starts
-    /// and proxies always read `namespaces` and `allowed_origins` from the current version.
+    /// Copies `egress` and `key_domain` from the `current` version, for a key that is pinned to this version.
+    /// `namespaces` and `allowed_origins` need no copy, as they are always read from the current version.
     #[must_use]
     pub fn under(self, current: &Self) -> Self {
         let launch = self.launch.with_egress_of(&current.launch);
@@ -80,7 +79,6 @@ pub struct TemplateRecord {
     pub version: u64,
     /// The template's first version. Older key URLs belong to a deleted template of the same name.
     pub first_version: u64,
-    /// The number of kept keys that use the template.
     pub kept_keys: u64,
 }
 

@@ -22,7 +22,7 @@ pub impl<R: ReadState> View<R> {
         };
         let limit = TEMPLATE_VERSIONS_MAX + KEYS_VERSIONS_MAX + 1;
         let mut versions = self.records(Table::TemplateVersions, &start, Some(&end), limit, number_of)?;
-        // A version that was stored below format level 3 has no row until the next one is stored.
+        // Fall back to the template's record: a version stored below format level 3 has no row here yet.
         if versions.is_empty()
             && let Some(current) = self.template(name)?
         {
@@ -74,9 +74,9 @@ pub impl<R: ReadState> View<R> {
         else {
             return Ok(None);
         };
-        // A key that was already failing tries the version on trial too, since that may fix it. Its failures
-        // cannot end the trial, so the key alternates between that version and the current one. A failing key
-        // also alternates if the operator chose no key for the trial.
+        // Alternate a failing key between the version on trial, which may fix it, and the current version.
+        // This applies if the key was failing before the trial, so that its failures cannot end the trial, or
+        // if the operator chose no key for the trial.
         let has_just_tried = self.last_backend(key)?.is_some_and(|(_, last)| {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))

@@ -51,7 +51,7 @@ pub enum VersionState {
     OnTrial,
     /// The version's trial was cancelled, or another version was stored during it.
     Withdrawn,
-    /// The version failed its trial, was rolled back as broken, or was replaced after all of its starts had failed.
+    /// The version failed its trial, was rolled back as broken, or was replaced after all its starts failed.
     Failed {
         /// The last backend that failed with the version.
         backend_id: Option<String>,

@@ -12,7 +12,7 @@ pub(crate) fn put_counts(cx: &mut Context, counts: &TemplateCounts) {
     cx.put(Table::Meta, row_keys::TEMPLATE_COUNTS, counts);
 }
 
-/// Adds the version that this log entry stores to a template's history. Call it before the record changes.
+/// Adds this log entry's version to a template's history. Call it before updating the `TemplateRecord`.
 pub(crate) fn add_version(
     cx: &mut Context,
     name: &str,
@@ -63,8 +63,8 @@ fn judge_replaced(cx: &mut Context, name: &str, number: u64) -> Result<(), State
     Ok(())
 }
 
-/// Deletes the `old` versions, but spares up to [`KEYS_VERSIONS_MAX`] that some key last ran successfully. If
-/// there are more, the oldest without pinned keys go first, since their keys likely work with `current` too.
+/// Deletes the `old` versions, but spares up to [`KEYS_VERSIONS_MAX`] that some key last ran successfully.
+/// Beyond that, deletes first the oldest that no key is pinned to, as their keys likely work with `current`.
 fn delete_old_versions(
     cx: &mut Context,
     name: &str,
