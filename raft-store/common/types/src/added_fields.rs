@@ -32,8 +32,8 @@ where
     }
     if found == MARK {
         let added = A::decode(decoder)?;
-        // Reject added fields that are encoded although all have their defaults. Such a value would pass the
-        // format level check, but older programs could not decode it.
+        // Reject an explicit encoding of all-default fields. The format level check would see no new field in
+        // use, yet older programs could not decode these bytes.
         if added != A::default() {
             return Ok((added, bool::decode(decoder)?));
         }

@@ -95,7 +95,7 @@ pub const MESSAGE_BYTES_MAX: usize = 512;
 /// Trims a text from a drone or from Docker for storage: one line of at most [`MESSAGE_BYTES_MAX`] bytes.
 pub fn message(text: &str) -> String {
     const MORE: &str = "…";
-    // Take only one character beyond the limit, which shows that the text is too long and bounds memory.
+    // Copy at most one character past the limit: enough to detect a long text without copying all of it.
     let start = text.trim().chars().take(MESSAGE_BYTES_MAX + 1);
     let mut message: String = start.map(|c| if c.is_control() { ' ' } else { c }).collect();
     if message.len() > MESSAGE_BYTES_MAX {
@@ -219,8 +219,8 @@ impl BackendState {
     }
 }
 
-/// A backend in the list that a drone sends when it registers. The list has backends that are running, have
-/// an unacknowledged exit, are not adopted yet, or have an unreadable directory.
+/// A backend in the list that a drone sends when it registers. The list includes backends that are running,
+/// whose exit is unacknowledged, that a restarted drone has yet to adopt, or whose directory is unreadable.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ListedBackend {
     pub backend: String,

@@ -29,7 +29,7 @@ pub struct DroneCondition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub ip: Option<IpAddr>,
-    /// The state of the drone's `--files-store`, if it has one. Only then does it get keys with files.
+    /// The state of the drone's `--files-store`. A drone without one is never given keys that have files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<Box<FilesCondition>>,
     /// Whether the drone runs with `--isolate-backends`.
@@ -109,7 +109,7 @@ pub struct FilesCondition {
     /// Why the drone cannot use the store. It still starts the keys whose files it has locally.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// How many unsaved working copies the drone has set aside for the operator.
+    /// How many key directories with unsaved changes the drone has set aside for an operator to recover.
     #[serde(default)]
     pub set_aside: u32,
     /// The newest save format that the drone can read.

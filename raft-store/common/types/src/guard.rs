@@ -27,11 +27,11 @@ pub struct Update {
     /// The lease's ttl, which caps how far ahead a deadline can be. Only the first update sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiry_ms: Option<u64>,
-    /// The time allowed for killing the backend, set only by the first update. The kernel kills a guard that
-    /// has not begun that kill after half of this time.
+    /// The time allowed for killing the backend. Only the first update sets it. If the guard has not begun to
+    /// kill the backend after half of this time, the kernel kills the guard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kill_ms: Option<u64>,
-    /// The backend has become ready. The guard passes this on to a restarted drone.
+    /// Whether the backend has become ready. The guard remembers this for a drone that restarts.
     #[serde(default)]
     pub ready: bool,
     /// Asks the guard to respond with [`Report::Holds`].
@@ -55,7 +55,6 @@ impl Update {
     }
 }
 
-/// How to end a backend now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndNow {

@@ -54,8 +54,8 @@ impl LeaseConfig {
     pub const OMITTED: Self =
         Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 
-    /// Returns the timeline for a key's own ttl: renewal at 1/6, SIGTERM at 4/6, and SIGKILL at 5/6. For a
-    /// ttl below 13 s, SIGKILL is earlier so it can finish. Keys store only the ttl, so never change this.
+    /// Returns the timeline for a key's own ttl: renewal at 1/6, SIGTERM at 4/6, and SIGKILL at 5/6 (earlier
+    /// below 13 s, to leave time for the kill). Keys store only the ttl, so the formula must never change.
     pub fn of_ttl(ttl_ms: u64) -> Self {
         let (ttl_ms, rho) = (ttl_ms.min(EXPIRY_MS_MAX), CLOCK_RATE_TOLERANCE_PERCENT);
         let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);

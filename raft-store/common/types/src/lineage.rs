@@ -45,7 +45,7 @@ pub fn branches(states: &[KnownState]) -> Vec<usize> {
     (0..states.len()).filter(|&number| !is_continued(&states[number].at)).collect()
 }
 
-/// Returns the index of the newest state in `own`'s cluster, or else of the only branch that continues `own`.
+/// Returns the index of the [branch](branches) in `own`'s cluster, or else of the only one continuing `own`.
 pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
     let mut found = branches(states);
     if let Some(&same) = found.iter().find(|&&number| states[number].at.cluster_id == own.cluster_id) {
@@ -58,11 +58,11 @@ pub fn own_branch(states: &[KnownState], own: &StatePosition) -> Option<usize> {
 /// A cluster's id, and the epoch in which it claimed a store. Stores and backups list them oldest first.
 pub type StoreClaim = (String, u64);
 
-/// Links each state whose parent is unknown to its nearest ancestor in `claims`. `as_of_ms` has the
-/// wall-clock time of each state.
+/// Where a state's parent cluster is not among `states`, links the state to its nearest ancestor in `claims`,
+/// the list of clusters that have owned the store. `as_of_ms` has the wall-clock time of each state.
 ///
-/// Claims do not record where a restored cluster branched off, but its log indexes start at the wall clock in
-/// microseconds. An ancestor's state from after that time has diverged, and is not linked.
+/// An ancestor's state from after the restore has diverged, and is not linked. `claims` lack the time of the
+/// restore, so it is read from the log index: a restored log starts at the wall clock in microseconds.
 pub fn link_by_claims(states: &[KnownState], as_of_ms: &[u64], claims: &[StoreClaim]) -> Vec<KnownState> {
     let state_of = |id: &str| states.iter().zip(as_of_ms).find(|(state, _)| state.at.cluster_id == id);
     let ancestor = |state: &KnownState| {
@@ -82,7 +82,7 @@ fn has_claim(claims: &[StoreClaim], cluster_id: &str) -> bool {
     claims.iter().any(|(id, _)| id == cluster_id)
 }
 
-/// The evidence for deciding which of a backup's saves may fill a restored cluster's built-in store.
+/// The inputs for deciding which of a backup's file saves may be copied into a restored cluster's store.
 #[derive(Debug, Clone, Copy)]
 pub struct FilesSources<'a> {
     /// The store's owners, according to the controllers' replicas. Empty if no replica survives.
@@ -94,8 +94,8 @@ pub struct FilesSources<'a> {
 }
 
 impl<'a> FilesSources<'a> {
-    /// Returns the backup's list of store owners, up to the last one that is in the history of the replicas
-    /// or of the restored state. Later owners are diverged clusters that have also written to the backup.
+    /// Returns the clusters that the backup lists as owners of the store, up to the last one from which the
+    /// surviving replicas or the restored state descend. Later ones diverged, but wrote to the same backup.
     pub fn shared_claims(&self) -> &'a [StoreClaim] {
         let backup = self.backup;
         let last = backup.iter().rposition(|(id, _)| self.belongs(id));
@@ -105,7 +105,7 @@ impl<'a> FilesSources<'a> {
     fn belongs(&self, cluster_id: &str) -> bool {
         let is_restored = self.restored_from.is_some_and(|from| from.cluster_id == cluster_id);
         if is_restored || !self.copies.is_empty() {
-            // Surviving replicas of the store decide, since they may be newer than the restored state.
+            // If replicas of the store survive, trust their owner list: they may be newer than the backup.
             return is_restored || has_claim(self.copies, cluster_id);
         }
         let Some(from) = self.restored_from else { return true };
@@ -114,8 +114,8 @@ impl<'a> FilesSources<'a> {
         is_root || state.is_some_and(|state| includes(self.states, &state.at, from))
     }
 
-    /// Returns true if the backup's `save` belongs to the history of the store owners `taken` from the
-    /// backup. `head` is the key's latest save in the backup's last run.
+    /// Returns true if the backup's `save` is in the history of the clusters `taken`, which come from
+    /// [`Self::shared_claims`]. `head` is the key's latest save according to the most recent backup run.
     pub fn admits(&self, taken: &[StoreClaim], save: SaveId, head: Option<SaveId>) -> bool {
         let is_claimed = |id: SaveId| taken.last().is_some_and(|(_, epoch)| id.generation.epoch <= *epoch);
         // Reject a save newer than `head`: a different restored cluster must have left it in the backup.
@@ -123,8 +123,8 @@ impl<'a> FilesSources<'a> {
         is_claimed(save) && !head.is_some_and(|head| is_owners && is_claimed(head) && save > head)
     }
 
-    /// Returns true if the replicas may have saves outside the history of the store owners `taken`. The
-    /// restored cluster still picks saves by id, so the operator must be shown them.
+    /// Returns true if the surviving replicas may have saves from outside the history of the clusters
+    /// `taken`. The operator must be shown those, since the restored cluster picks saves by id alone.
     pub fn may_mix(&self, taken: &[StoreClaim]) -> bool {
         let (Some((owner, _)), Some((source, _))) = (self.copies.last(), taken.last()) else { return false };
         let has_other_state = self.restored_from.is_some_and(|from| from.cluster_id != *owner);

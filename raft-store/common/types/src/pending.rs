@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 /// The requests that await a reply, by id. Ids count up from 1 and are never reused, so a late reply matches
-/// no later request. The owner bounds the table, and can read it as a map with the oldest request first.
+/// no later request. The caller must limit the size. Derefs to a map that lists the oldest request first.
 #[derive(Debug)]
 pub struct PendingRequests<T> {
     last_id: u64,

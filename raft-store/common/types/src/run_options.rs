@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// The field of a spawn message's executable that carries these options to the drone.
+/// The name of the JSON field that carries [`RunOptions`] inside the `executable` of a spawn message.
 const KEY: &str = "run_options";
 const GRACE_SECONDS_DEFAULT: u32 = 30;
 /// The default of [`RunOptions::drain_seconds`] for a template's backend.
@@ -41,7 +41,7 @@ pub struct RunOptions {
     /// The readiness check. By default, any HTTP response to `HEAD /` counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
-    /// The id that the caller gave the connect, for logs.
+    /// The id of the connect request that started the backend, as given by the client. Used in logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
     /// A ready backend that fails this check is terminated.
@@ -94,7 +94,7 @@ pub struct Provenance {
     pub template: Option<String>,
 }
 
-/// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
+/// A request that a backend may make on its socket only if allowed, since it overrides the operator's limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -10,7 +10,7 @@ pub enum StartCause {
     Connect,
     /// A request to the key's URL started the backend.
     KeyUrl,
-    /// The leader started the backend, because its key is kept.
+    /// The leader started the backend, because its key is set to be kept running.
     Keep,
     /// The key's alarm was due. This overrides the other causes, since the backend must do the alarm's work.
     Alarm,

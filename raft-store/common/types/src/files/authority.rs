@@ -1,7 +1,7 @@
-//! Authorizes a drone's changes to a key's files. The drone's access token must neither reach keys that were
-//! never placed on it, nor make changes that need an administrator.
+//! Authorizes a drone's changes to a key's files. A drone's access token must not give access to keys that
+//! never ran on that drone, or allow changes that need an administrator.
 //!
-//! [`FilesRecord::change`] itself checks changes by the key's holder or home drone. Controllers check others.
+//! [`FilesRecord::change`] verifies changes by the key's holder or last writer. Controllers check the rest.
 
 use super::{FilesChange, FilesRecord, SaveKind};
 
@@ -11,7 +11,7 @@ pub struct Sender<'a> {
     pub data_id: &'a str,
     /// One of the drone's backends holds the key.
     pub holds_key: bool,
-    /// A restored cluster awaits the drone's unsaved files, or the drone has an administrator's rights.
+    /// The drone may submit unsaved files, because a restored cluster awaits them or it has admin rights.
     pub may_bring_files: bool,
     /// An administrator has given the drone a job to make exactly this change.
     pub has_job: bool,
@@ -39,7 +39,7 @@ impl FilesChange {
             Self::Reopen { .. } => was_home || (is_from_earlier_epoch && sender.may_bring_files),
             Self::Damaged { .. } => sender.holds_key,
             Self::Replace { .. } => sender.has_job,
-            // After a restore from a backup, the key's home drone may commit any kind of save that it finds.
+            // After a restore, allow any kind of save: the last writer may commit one found in the store.
             _ => self.is_always_permitted() || is_from_earlier_epoch,
         }
     }

@@ -14,37 +14,38 @@ pub const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 /// The drone's name in a [`Loss`] if the record came from a backup and does not say where the key last ran.
 const UNKNOWN_DRONE: &str = "an unknown drone";
 
-/// A change to a [`FilesRecord`]. Every `head` and `parent` is a result of [`FilesRecord::head_by`].
+/// A change to a [`FilesRecord`]. Each `head` or `parent` is the latest save, from [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
-    /// Opens the record for the backend with `token`. With `continues`, the working copy is
-    /// [`super::WorkingCopyVerdict::Home`]. Otherwise it equals the head save, and two rules apply. To
-    /// replace a home drone that has unsaved writes, the caller must have shown that it can write to the
-    /// store. For a record from a backup, `head` must be read after the wait for drones' unsaved files has
-    /// ended, since the home drone may add a final save until then.
+    /// Lets the backend with fencing `token` write the files. With `continues`, the drone reuses its own
+    /// working copy ([`super::WorkingCopyVerdict::Home`]). Otherwise its copy equals `head`. In that case, to
+    /// displace a drone with unsaved writes, the caller must have proved that it can write to the store. And
+    /// after a restore from a backup, it must read `head` only once the wait for drones' unsaved files is
+    /// over, since the previous writer may add a final save until then.
     Open { token: u64, head: Option<Save>, continues: bool },
-    /// Commits a save whose objects are all in the store. A [`SaveKind::End`] closes the record. If an open
-    /// record came from a backup, the home drone also uses this to commit a save that it found in the store,
-    /// and that [outdates](Save::outdates) the record.
+    /// Commits a save whose objects are all uploaded. A final save ([`SaveKind::End`]) marks the files as
+    /// fully saved. After a restore from a backup, the drone that the record names as writer also uses this
+    /// to commit a save that it found in the store, if that save [outdates](Save::outdates) the record.
     Commit { parent: Option<SaveId>, save: Save },
-    /// Opens the record with the calling drone as its home, under a new token and without a backend. The
-    /// drone has unsaved files from an earlier store epoch, or an intact copy of a damaged head save.
+    /// Makes the calling drone the writer of the files, under a new token and without starting a backend, so
+    /// that it can upload unsaved files from before a restore, or an intact copy of a damaged latest save.
     Reopen { head: Option<Save> },
     /// The key's home drone cannot save its changes.
     #[serde(rename = "Trouble")]
     SaveProblem { generation: Generation, kind: SaveProblemKind, message: String },
     /// An object of the save `head` is missing or corrupt.
     Damaged { head: SaveId },
-    /// Garbage collection up to the save `anchor` is done. The next retained save expires in `again_in_ms`.
+    /// Old objects up to save `anchor` have been deleted. The next retained save expires in `again_in_ms`.
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// Replaces the files with an operator's save, under a lock's token. This outdates every working copy.
     Replace { parent: Option<SaveId>, save: Save },
-    /// After a reboot, the home drone of a current record found its working copy open. The copy has all of
-    /// `head`, but may lack later, unacknowledged writes. Must precede any change that relies on the copy.
+    /// Reports that the drone rebooted while writing the files: its copy has all of the save `head`, but may
+    /// lack later, unacknowledged writes. Only for a record of the store's current epoch. The drone must send
+    /// this before any change that relies on its copy.
     Rebooted { generation: Generation, head: Option<SaveId> },
-    /// Closes the record without a save, since the working copy still equals the head save. The copy's
-    /// [`super::Note`] must be durably closed, or a restored cluster would treat the copy as unsaved. No save
-    /// may have been attempted since the head, because that save would be the store's newest.
+    /// Marks the files as fully saved without a new save, since the drone's copy still equals the save
+    /// `head`. The drone must first record that durably in its [`super::Note`], or a restored cluster would
+    /// treat the copy as unsaved. No save may have been tried since `head`: it would be the store's newest.
     Unchanged { generation: Generation, head: SaveId },
 }
 
@@ -55,7 +56,7 @@ pub enum Verdict {
     Done,
     /// The change was based on a stale record or store epoch. The caller must reread both and decide again.
     Changed,
-    /// Another drone may still bring newer files. The caller must retry after a pause.
+    /// Another drone may still upload newer files of this key. The caller must retry after a pause.
     Wait,
     /// The token does not hold the key, or a later token has opened the record.
     Fenced,
@@ -63,7 +64,7 @@ pub enum Verdict {
     Unavailable,
 }
 
-/// The key's holder, if it is the requester of the change.
+/// The key's current holder, when that holder is the one requesting the change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holding {
     pub token: u64,
@@ -80,7 +81,7 @@ pub enum Handover {
     Pending,
     /// Some drones have missed the deadline to hand over unsaved files, and may have writes of any key.
     Overdue,
-    /// Every known drone has handed over its files, so a key without a final save ran on an unknown drone.
+    /// Every known drone has uploaded its unsaved files. A key without a final save ran on an unknown drone.
     Complete,
     /// Every known drone has handed over its files, except for drones that an operator has given up.
     GivenUp,
@@ -120,7 +121,7 @@ impl FilesChange {
 }
 
 impl FilesRecord {
-    /// Records that saves after `head` may be lost, as a warning to the current or next start.
+    /// Records that saves newer than `head` may be lost, so that the key's current or next backend is warned.
     pub fn note_lost_saves(&mut self, head: Option<Save>, now_ms: u64) {
         if !self.needs_marker {
             self.loss = Some(Loss { at_ms: now_ms, drone: UNKNOWN_DRONE.to_owned(), resumed_from: head });
@@ -128,8 +129,8 @@ impl FilesRecord {
         }
     }
 
-    /// Points the record at `store`, which has its head save and a later epoch. A record from before
-    /// `from_epoch` stays outdated. An open record keeps its home drone, which then saves to the new store.
+    /// Moves the record from a store in `from_epoch` to `store`, which has the latest save and a later
+    /// `epoch`. A stale record stays stale. A drone with unsaved writes keeps them, and saves to `store`.
     pub fn move_to(&mut self, store: &str, from_epoch: u64, epoch: u64, now_ms: u64) {
         if self.is_current(from_epoch) {
             self.generation.epoch = epoch;
@@ -142,7 +143,7 @@ impl FilesRecord {
             return;
         }
         if self.abandoned.epoch == from_epoch {
-            // Carry `abandoned` into the new epoch, so that responses waiting for lost writes still fail.
+            // Move the lost-writes mark to the new epoch, so that responses awaiting those writes fail.
             self.abandoned.epoch = epoch;
         }
         if !self.has_save_problem(SaveProblemKind::Missing) {
@@ -167,7 +168,7 @@ impl FilesRecord {
                 if !is_home || !save.outdates(self.generation) || Some(save.id) < self.head_id() {
                     return Verdict::Fenced;
                 }
-                // The record stays in its old store epoch, since another drone may still bring newer files.
+                // Do not advance the record's epoch: another drone may still upload newer files.
                 (self.head, self.is_open, self.needs_marker, self.save_problem) =
                     (Some(save), false, false, None);
                 self.raise_format(now);
@@ -201,7 +202,7 @@ impl FilesRecord {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
                 }
-                // Keep a `Missing` problem, or a later download could be mistaken for the lost working copy.
+                // Never overwrite `Missing`, or a later download could pass for the drone's lost local files.
                 if self.has_save_problem(SaveProblemKind::Missing) {
                     return Verdict::Done;
                 }
@@ -228,7 +229,7 @@ impl FilesRecord {
                 if self.reusable_head() != Some(head) {
                     return Verdict::Changed;
                 }
-                // A record from a backup stays in its epoch, since another drone may still bring newer files.
+                // Mark the files as saved. Keep the epoch: after a restore, a drone may upload newer files.
                 self.is_open = false;
                 self.save_problem = None;
                 Verdict::Done
@@ -272,7 +273,7 @@ impl FilesRecord {
             return Verdict::Unavailable;
         }
         if self.generation >= generation {
-            // Refuse a retry if the working copy was lost: only a later fencing token can record that.
+            // Accept a retry unless the drone has lost its files: only a later token can record that loss.
             let is_repeated =
                 self.generation == generation && is_home && !self.has_save_problem(SaveProblemKind::Missing);
             return if is_repeated { Verdict::Done } else { Verdict::Fenced };
@@ -282,8 +283,8 @@ impl FilesRecord {
             return Verdict::Changed;
         }
         if is_current && continues && self.has_save_problem(SaveProblemKind::Missing) {
-            // The request may predate the report that the working copy is missing. If the copy has
-            // reappeared, it must be saved before the key starts.
+            // Refuse to reuse local files that the drone has reported missing, perhaps after this request. If
+            // they have reappeared, they must be saved before the key starts.
             return Verdict::Unavailable;
         }
         let leaves_home =
@@ -295,7 +296,7 @@ impl FilesRecord {
                 Handover::Pending => return Verdict::Wait,
                 Handover::Overdue => true,
                 Handover::Complete => is_unfinished,
-                // A given-up drone may have unsaved writes of the key, so `OnLoss::Wait` records a loss.
+                // Under `OnLoss::Wait`, assume a loss: a drone declared lost may have had unsaved writes.
                 Handover::GivenUp => is_unfinished || (on_loss == OnLoss::Wait && head.is_some()),
                 Handover::Unchecked => false,
             };
@@ -305,7 +306,7 @@ impl FilesRecord {
         }
         if leaves_home && !self.may_resume(on_loss, now.home) {
             if now.home == HomeState::Present && self.save_problem.is_none() && is_current && !is_home {
-                // The home drone reopened the record after this start was placed, and will soon close it.
+                // Wait: another drone reopened the files after this start was scheduled, and soon saves them.
                 return Verdict::Wait;
             }
             if !self.may_be_claimed(on_loss) {
@@ -357,7 +358,7 @@ impl FilesRecord {
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
-        // Reschedule garbage collection: a restore reuses old objects, which the pending run could delete.
+        // Cancel the pending garbage collection, which could delete old objects that a restored save reuses.
         self.collection = None;
         self.set_head(save, now);
         Verdict::Done
@@ -383,8 +384,8 @@ impl FilesRecord {
         self.raise_format(now);
     }
 
-    /// Raises the record's save format to the newest that the caller reads. The caller is about to write
-    /// saves, or has found saves that a restored record does not know. Such saves may have that format.
+    /// Raises the record's save format to the newest that the requesting drone reads. That drone is about to
+    /// write saves, or has found saves made after the backup, and either may use that format.
     fn raise_format(&mut self, now: &ChangeContext) {
         self.format = self.format.max(now.caller_format);
     }

@@ -6,23 +6,23 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Maximum number of checkpoints per key. They are rewritten with the key's record at every save.
+/// Maximum number of checkpoints per key. It is small because every save rewrites the whole list.
 pub const CHECKPOINTS_MAX: usize = 32;
 pub const CHECKPOINT_NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 #[serde(default)]
 pub struct Checkpoints {
-    /// The saves that garbage collection keeps, by name. Only the latest save can be given a name, so a
-    /// garbage collection that is already running keeps it too.
+    /// The checkpoints by name. Garbage collection never deletes these saves. A collection that is already
+    /// running spares a new checkpoint too, because only the latest save can become one.
     pub saves: BTreeMap<String, Save>,
     /// The template that last ran with the files. A `connect` token needs access to it to use checkpoints.
     pub template: Option<String>,
     pub pause: Option<Pause>,
 }
 
-/// Holds back a key's starts while its backend is terminated so that a save can be restored. In the record of
-/// a template's code, it instead holds the fencing token of the last upload or deletion.
+/// Keeps a key from starting while its backend is stopped to restore a save. For the reserved key that stores
+/// a template's code, this instead holds the fencing token of the last upload or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
     /// The fencing token with which a restore may replace the files, once the backend has ended and saved.

@@ -16,9 +16,9 @@ const EVERY_SECONDS_DEFAULT: u32 = 10;
 pub const LIMIT_MAX: u64 = (1 << 53) - 1;
 const PATTERNS_MAX: usize = 128;
 const PATTERN_BYTES_MAX: usize = 256;
-/// Maximum total size of the patterns, which every backend's record and spawn message contain.
+/// Maximum total size of the `exclude` patterns, which are copied into each backend record and spawn message.
 const EXCLUDE_BYTES_MAX: usize = 4096;
-/// The `exclude` pattern that is added by default with [`FilesConfig::home`]. It counts towards no limit.
+/// The default `exclude` pattern if the directory is the backend's `HOME`. The pattern limits ignore it.
 pub const CACHE_PATTERN: &str = "/.cache";
 /// The name of [`FilesConfig::exclude`] in errors.
 pub const EXCLUDE_FIELD: &str = "spawn_config.files.exclude";

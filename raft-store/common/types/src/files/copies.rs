@@ -55,15 +55,15 @@ impl Voters {
         !self.sets.is_empty() && self.sets.iter().all(|set| is_majority(set, counts))
     }
 
-    /// Returns true if the voters may change to `next`. `complete` gives, for each replica, the log index up
-    /// to which it has all saves.
+    /// Returns true if the voters can change to `next` without losing a save. `complete` gives each replica's
+    /// log index up to which it has all saves. The change was first requested at log index `wanted`.
     ///
-    /// `wanted` is the log index at which the change was first requested. A later save is on a majority of
-    /// the current voters, which overlaps every majority of `next`. The next change of voters waits for that
-    /// save, even if that change was requested earlier.
+    /// A majority of `next` must have reached `wanted` and the last change, [`Self::index`]. A later save is
+    /// on a majority of the current voters, which overlaps every majority of `next`. The following change of
+    /// voters waits for that save, even if it was requested earlier.
     ///
-    /// A majority of the current voters must also have reached [`Self::index`]. A replica records the voters
-    /// before it publishes an index, so voters that are two changes old cannot satisfy [`have_all_saves`].
+    /// A majority of the current voters must have reached [`Self::index`] too. Replicas record the voters
+    /// before reporting an index, so voters that are two changes old cannot satisfy [`have_all_saves`].
     pub fn may_become(&self, next: &[u64], wanted: u64, complete: &[(ReplicaId, u64)]) -> bool {
         let have_reached = |set: &[u64], wanted: u64| {
             is_majority(set, |member| {
@@ -76,7 +76,7 @@ impl Voters {
         are_noted && have_reached(next, wanted.max(self.index))
     }
 
-    /// Returns the voters in the form that a directory records while the cluster owns the store in `epoch`.
+    /// Converts the voters to the form that a replica stores on disk. `epoch` is the store's ownership epoch.
     pub fn recorded(&self, epoch: u64, was_complete: bool) -> RecordedVoters {
         let directories = |set: &Vec<u64>| set.iter().map(|id| self.directories.get(id).copied()).collect();
         RecordedVoters {
@@ -95,7 +95,7 @@ pub struct RecordedVoters {
     pub index: u64,
     /// The directory of each voter that has one.
     pub sets: Vec<Vec<Option<DirectoryId>>>,
-    /// This directory has had every committed save at least once since the log recorded the directory.
+    /// Whether this replica has ever caught up on all committed saves since the log registered it.
     pub was_complete: bool,
 }
 

@@ -11,8 +11,8 @@ pub struct Note {
     pub boot_id: String,
     /// The save that the working copy equals or is based on. `None` if it began empty.
     pub base: Option<SaveId>,
-    /// The latest generation that may have written beyond `base`. It is set only once the cluster has granted
-    /// it, so the working copy never claims one that it did not get. It is on disk before the backend starts.
+    /// The last writer that may have changed the copy since the save `base`. Written only after the cluster
+    /// has granted that generation, so it is never a false claim, and before the backend starts.
     pub opened: Option<Generation>,
     /// The file system was synced after the last write, so the working copy survives a power loss. Durably
     /// cleared before a backend starts, since one later write can make a file system lose synced data.
@@ -49,20 +49,20 @@ impl Note {
         here: Here<'_>,
     ) -> WorkingCopyVerdict {
         let is_current = record.is_current(epoch);
-        // This test holds even if `record` is from a backup. Had another drone taken over the files since, it
-        // would have written a newer `head`.
+        // Check whether this drone is still the key's writer. That is reliable even if `record` is from a
+        // backup, because a drone that had taken over the files would have written a newer `head`.
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
         let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
-            // The copy can be ahead of `head`, if a late `Reopen` came after the store got these files.
+            // The local copy can be newer than `head`, if a delayed `Reopen` was applied after it was saved.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
             if is_ahead && is_whole && !record.has_save_problem(SaveProblemKind::Missing) {
                 return WorkingCopyVerdict::Home;
             }
             return match has_base && is_whole {
-                // The record is from a backup, so the key may have run elsewhere since: this is not `Home`.
+                // Treat the copy as a cache only: the record is from a backup, so the key may have moved.
                 true if !is_current && self.base.is_some() && self.base == record.reusable_head() => {
                     WorkingCopyVerdict::Equal
                 }
@@ -90,9 +90,9 @@ impl Note {
         }
     }
 
-    /// Returns true if the working copy was in use at a power loss, but is otherwise usable. If its content
-    /// equals the save `head`, the copy may be marked as closed and based on that save. If the key's record
-    /// is open, [`super::FilesChange::Rebooted`] must be applied first.
+    /// Returns true if the working copy was in use at a power loss, so it is usable only if its content
+    /// equals the save `head`. If it does, the caller may mark it as an unmodified copy of `head`, but must
+    /// first apply [`super::FilesChange::Rebooted`] if the key's record still expects unsaved writes.
     pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
         self.data_id == here.data_id
             && self.may_be_torn(here)
@@ -105,9 +105,9 @@ impl Note {
         if is_whole && self.opened.is_none() { self.base } else { None }
     }
 
-    /// Returns true if a restored cluster resumed from a save older than `base`, so that the working copy may
-    /// be the only copy of `base`. `record` holds only the last loss, which may predate the restore. Using
-    /// such a loss errs towards keeping the working copy.
+    /// Returns true if a restored cluster resumed from a save older than this copy's `base`, which may then
+    /// exist nowhere else. `record` has only the last loss, which may predate the restore. In that case the
+    /// result errs towards keeping the working copy.
     fn has_lost_base(&self, record: &FilesRecord, head: Option<Save>, epoch: u64) -> bool {
         let Some(base) = self.base.filter(|base| base.generation.epoch < epoch) else { return false };
         let went_on_from = match &record.loss {

@@ -21,9 +21,9 @@ pub struct FilesRecord {
     pub home: Option<Home>,
     /// The record is *open*: the home drone may have writes that the last committed save lacks.
     pub is_open: bool,
-    /// Backends up to this generation may have lost writes. Later writes are saved or on the home drone.
+    /// The last writer whose writes may be lost. Later writers' changes are saved or still on their drone.
     pub abandoned: Generation,
-    /// A new save must precede any start, or a given-up drone's late upload could be the store's newest.
+    /// A new save must be written before any start, so that a lost drone's late upload is never the newest.
     pub needs_marker: bool,
     /// A stored object of the last committed save is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
@@ -95,7 +95,7 @@ pub struct SaveProblem {
     pub kind: SaveProblemKind,
     pub message: String,
     pub since_ms: u64,
-    /// The fencing token of a start that waits to take the key to another drone, and when it began to wait.
+    /// A backend waiting to take the key over on another drone: its fencing token, and when it began to wait.
     pub claim: Option<(u64, u64)>,
 }
 
@@ -107,7 +107,7 @@ pub enum SaveProblemKind {
     TooLarge,
     /// The key's home drone has no usable working copy.
     Missing,
-    /// The home drone reaches the store but has not saved yet. The key stays there: no drone would do better.
+    /// The drone can reach the store, but has not saved yet. The key stays on it: moving would not help.
     Pending,
 }
 
@@ -175,8 +175,8 @@ impl FilesRecord {
         self.head.is_some_and(|head| head.kind != SaveKind::Delete)
     }
 
-    /// Returns the last save, if an unchanged working copy may close the record without a new one. Only a
-    /// final save qualifies, because the next start or a restored cluster treats the other kinds specially.
+    /// Returns the last save if it can stand in for the final save of a backend that changed nothing. It must
+    /// be a final save itself, because the next start or a restored cluster treats other kinds specially.
     pub fn reusable_head(&self) -> Option<SaveId> {
         let needs_save = self.format < SaveFormat::V2
             || self.is_damaged
@@ -185,7 +185,7 @@ impl FilesRecord {
         self.head.filter(|head| head.kind == SaveKind::End && !needs_save).map(|head| head.id)
     }
 
-    /// Returns true if, in `epoch`, an operator deleted all writes up to the generation `written`.
+    /// Returns true if an operator deleted the files in store epoch `epoch`, after the writer `written`.
     pub fn has_deleted(&self, written: Generation, epoch: u64) -> bool {
         self.head.is_some_and(|head| {
             head.kind == SaveKind::Delete && head.id.generation.epoch == epoch && head.id.generation > written
@@ -196,8 +196,8 @@ impl FilesRecord {
         self.save_problem.as_ref().is_some_and(|save_problem| save_problem.kind == kind)
     }
 
-    /// Returns the save to start from. `largest` is the store's newest, which matters only if the record is
-    /// from an earlier `epoch`. A store that lacks the record's last save must not roll the files back.
+    /// Returns the save to start from: the record's last save, or `largest`, the store's newest, if that is
+    /// newer and the record predates `epoch`. So a store that lacks saves never rolls the files back.
     pub fn head_by(&self, epoch: u64, largest: Option<Save>) -> Option<Save> {
         let newer = largest.filter(|save| !self.is_current(epoch) && Some(save.id) > self.head_id());
         newer.or(self.head)

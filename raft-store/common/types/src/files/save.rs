@@ -99,7 +99,7 @@ pub enum SaveFormat {
 }
 
 impl SaveFormat {
-    /// Returns true for format 1. JSON omits it, so that it looks as in releases that know no other format.
+    /// Returns true for format 1, which is omitted from JSON to match releases without a `format` field.
     pub(crate) fn is_v1(&self) -> bool {
         *self == Self::V1
     }
@@ -146,8 +146,8 @@ impl Save {
         self.id.generation == generation && self.kind == SaveKind::End
     }
 
-    /// Returns true if the content came from an archive, whose file owners mean nothing to a backend. Forks
-    /// and rescued working copies are imports too, but their time is their source's, not the one in their id.
+    /// Returns true if the save was imported from an archive, whose file owners mean nothing to a backend.
+    /// Forks and rescued directories are imports too, but their `as_of_ms` differs from the time in their id.
     pub fn is_from_archive(&self) -> bool {
         self.kind == SaveKind::Import && self.as_of_ms == self.id.sequence
     }
