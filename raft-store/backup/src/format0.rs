@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 
 /// The [`Header::format_level`] of a backup of format 0.
 pub const LEVEL: u32 = 0;
-/// The row of the log's meta table with the member's id. It exists only in format 0.
+/// The key of the row that stores the member's id, in the Raft log's meta table. Only format 0 has it.
 pub const MEMBER: &[u8] = b"member";
 /// The tables of format 0, which have the same numbers and names as the first 13 current ones.
 pub const TABLES: &[Table] = Table::ALL.split_at(13).0;
@@ -56,8 +56,8 @@ pub fn header_of_state(
     }))
 }
 
-/// Returns whether a restore may skip this log entry. The last leader of a stopping cluster appends a few
-/// such entries that it cannot commit.
+/// Returns whether a restore may skip this log entry. When a cluster is shut down, its last leader appends a
+/// few routine entries that it cannot commit, such as heartbeats.
 pub fn is_dispensable(entry: &[u8]) -> bool {
     const COMMAND_AT: usize = 20;
     // The tags of the commands that may be skipped: registrations, heartbeats, sweeps, ticks, drones'
@@ -83,7 +83,7 @@ pub(crate) fn convert(row: Row, now_ms: u64, rows: &mut Vec<Row>) -> Result<(), 
         Table::Drones => encode(&DroneRecord::from(decode::<Drone>(&value)?)),
         Table::Terminated | Table::DroneNames => value,
         Table::SuppliedIds => {
-            // Format 0 lacks the backend's end time, so the period in which its id is refused begins now.
+            // Block reuse of this backend id for a full period from now, since format 0 has no end time.
             let key = row_keys::timed(now_ms.saturating_add(SUPPLIED_ID_KEEP_MS), &key);
             rows.push(Row { table: Table::SuppliedEnds, key, value: Vec::new() });
             value

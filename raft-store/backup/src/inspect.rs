@@ -31,16 +31,15 @@ pub struct Summary {
     pub as_of: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restored_from: Option<StatePosition>,
-    /// When a restored cluster was formed. Its cluster time continues from that of `restored_from`.
+    /// The cluster time at which a restored cluster was formed. That clock resumes from `restored_from`.
     #[serde(skip)]
     pub formed_at_ms: Option<u64>,
     /// Peer addresses by member id.
     pub members: BTreeMap<u64, String>,
     pub voters: Vec<u64>,
     pub lease: LeaseConfig,
-    /// The cluster's ceiling on ttls.
     pub max_ttl_ms: u64,
-    /// How much longer the backed-up cluster refused acquisitions because it had itself just been restored.
+    /// If the backed-up cluster had itself just been restored: how much longer it would refuse to grant keys.
     pub quarantine_left_ms: u64,
     /// The running checksum at `index`. In JSON it is hexadecimal text, since a number would lose precision.
     #[serde(serialize_with = "hexadecimal")]
