@@ -38,7 +38,7 @@ const LINE_BYTES_MAX: usize = 16 * 1024;
 const FLUSH_MAX: Duration = Duration::from_secs(1);
 /// Log targets that are always off, because they log whole messages, including tokens and passwords.
 const NEVER_LOGGED: [&str; 2] = ["tungstenite", "bollard"];
-/// The default directive that enables audit lines at any log level, unless the filter overrides it.
+/// The filter directive that enables audit logging at any log level. The user's filter can override it.
 const AUDIT: &str = "holdfast::audit=info";
 /// The writer thread's pause after each write. It batches lines, since a wakeup costs more than a write.
 const REST: Duration = Duration::from_millis(5);
