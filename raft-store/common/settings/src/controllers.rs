@@ -18,7 +18,7 @@ pub struct ControllerAccess {
     /// File with the access token for controllers whose URL has none; alternatively, put the token itself in HOLDFAST_TOKEN
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Only for the environment and the settings file
+    /// The access token itself, accepted only from the environment or the settings file
     #[arg(
         long = "token",
         global = true,

@@ -68,7 +68,7 @@ pub fn read_adapted<P: CommandFactory + FromArgMatches>(
         _ => usage_error(&problem),
     };
     let described = command::<P>(config_variable);
-    // `env` cannot be enumerated, so take the process's variable names and keep those that `env` has.
+    // Get variable names from the process, since the `env` callback cannot list them. Keep those it finds.
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let misspelt = near_misses(&described, config_variable, names.filter(|name| env(name).is_some()));
     if !misspelt.is_empty() {
@@ -215,7 +215,7 @@ fn with_defaults(
         if long == "config" {
             return arg;
         }
-        // Hide a flag's fallback variable from clap, or it would override our variable and the file.
+        // Take the flag's `env = …` variable away from clap, which would rank it above our variable and file.
         let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
         arg = arg.env(None::<&str>);
         if matches!(arg.get_action(), ArgAction::SetTrue) {

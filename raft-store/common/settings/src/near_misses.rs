@@ -18,7 +18,7 @@ pub(crate) fn near_misses(
     let mut settings = vec![config_variable.to_owned()];
     collect(command, PREFIX, &mut settings);
     let problem = |name: String| {
-        // Reject an unused `HOLDFAST_CONFIG`: ignoring it could send commands to the wrong cluster.
+        // Reject `HOLDFAST_CONFIG` if this program ignores it, or commands could reach the wrong cluster.
         let is_guessed_config = name == variable(PREFIX, "config") && name != config_variable;
         let meant = if is_guessed_config { config_variable } else { setting_meant(&name, &settings)? };
         Some(format!("the variable {name} is not a setting: rename it to {meant}, or unset it"))
@@ -26,7 +26,7 @@ pub(crate) fn near_misses(
     names.filter_map(problem).collect()
 }
 
-/// The name that users guess for the variable of `--namespace`. Ignoring it would address the wrong key.
+/// A variable that users wrongly expect to set `--namespace`. Ignoring it would target the wrong key.
 pub(crate) const GUESSED_NAMESPACE: &str = "HOLDFAST_NAMESPACE";
 
 /// Returns an error line if the subcommand would ignore `guessed`, the value of [`GUESSED_NAMESPACE`]. An
@@ -72,7 +72,7 @@ fn setting_meant<'a>(name: &str, settings: &'a [String]) -> Option<&'a String> {
     near.min().map(|(_, setting)| setting)
 }
 
-/// Returns the edit distance that counts as a typo. Short names allow none: `PID` and `IP` are near `ID`.
+/// Returns the largest edit distance that counts as a typo: 0 for short names, or `PID` would match `ID`.
 fn edits_max(setting: &str) -> usize {
     match setting.len() {
         ..4 => 0,
