@@ -22,7 +22,7 @@ const BYTES_ACKED_AT: usize = 120;
 const STATE_AT: usize = 16 + 1;
 const UID_AT: usize = 16 + 64;
 const INODE_AT: usize = 16 + 68;
-/// `TCP_ESTABLISHED`, and the two states of an end that has finished writing.
+/// The kernel's numbers for `TCP_ESTABLISHED`, `TCP_FIN_WAIT1` and `TCP_FIN_WAIT2`.
 const CONNECTED_STATES: [u8; 3] = [1, 4, 5];
 
 /// A netlink socket in one network namespace.

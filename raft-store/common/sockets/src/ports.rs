@@ -13,7 +13,7 @@ const BACKLOG: u32 = 1024;
 
 /// Reserves `address` until the result is dropped. Only [`bind`] can take it meanwhile.
 pub fn reserve(address: SocketAddr) -> io::Result<OwnedFd> {
-    // Listen once, to clear the kernel's fast path that lets any socket with `SO_REUSEADDR` bind the port.
+    // Listen briefly: that clears the kernel flag that lets any `SO_REUSEADDR` socket bind the port.
     let socket = Socket::from(std::net::TcpListener::bind(address)?);
     socket.set_reuse_address(false)?;
     socket.set_reuse_port(true)?;
