@@ -13,14 +13,13 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 /// How far certificates are backdated, for machines whose clocks are behind.
 const BACKDATE_BY: Duration = Duration::from_secs(24 * 60 * 60);
-/// The `purpose` word in the name of a CA that is only for trying Holdfast out.
+/// The word that marks a CA as only for trying Holdfast out, as in the name "Holdfast trial CA …".
 const TRIAL: &str = "trial";
 
 #[derive(Clone)]
 pub struct Issued {
     /// The certificate, in PEM.
     pub certificate: String,
-    /// The certificate, in DER.
     pub der: Vec<u8>,
     /// The key, in PEM.
     pub key: String,
@@ -42,7 +41,6 @@ impl PublicKey {
         Ok((Self(key.public_key_raw().to_vec()), key.serialize_pem()))
     }
 
-    /// Parses the output of [`Self::to_hex`].
     pub fn from_hex(text: &str) -> Option<Self> {
         hex::decode(text).ok().filter(|point| point.len() == 65 && point.first() == Some(&4)).map(Self)
     }
@@ -64,8 +62,8 @@ impl PublicKeyData for PublicKey {
 
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// Returns a CA's parameters. They depend only on `purpose` and `key`, so the CA can be reopened from those.
-/// The name includes the key id, or another CA's certificates would look like damaged ones of this CA.
+/// Builds a CA's parameters from `purpose` and `key` alone, so that the CA can be reopened. The key id makes
+/// the name unique. With equal names, another CA's certificates would be reported as badly signed.
 fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = hex::encode(params.key_identifier(key).into_iter().take(8).collect::<Vec<_>>());

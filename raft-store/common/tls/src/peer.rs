@@ -25,7 +25,6 @@ use tokio_rustls::rustls::{
     self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme, version,
 };
 
-/// The PEM files that a controller uses for connections with its peers.
 #[derive(Debug, Clone)]
 pub struct PeerFiles {
     /// The member's certificate, followed by intermediate CAs. It is presented both as client and as server.
@@ -35,7 +34,7 @@ pub struct PeerFiles {
     pub ca: PathBuf,
 }
 
-/// Connects controllers by TLS, with certificates that can be replaced. Clones share them.
+/// Mutual TLS for connections between controllers. All clones share the same reloadable certificates.
 #[derive(Clone)]
 pub struct PeerTls {
     sides: Arc<Reloading<Sides>>,
@@ -84,7 +83,7 @@ impl PeerTls {
         sides.vet = Some(Box::new(move |old: &Sides, new: &Sides| {
             let names = shared_names.lock().clone();
             match new.verify(&names) {
-                // Peers may trust other CAs, so a failed check counts only if the old files pass it.
+                // Reject the new files only if the old ones pass the same check: peers may trust other CAs.
                 Err(error) if old.verify(&names).is_ok() => {
                     let why = explain(&error).unwrap_or_default();
                     Err(TlsError::unusable(&path, &format!("peers would refuse this controller: {why}")))

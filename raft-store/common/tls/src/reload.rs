@@ -107,7 +107,7 @@ pub(crate) struct Reloading<T> {
     pub(crate) vet: Option<Vet<T>>,
     current: RwLock<Arc<T>>,
     expiry: RwLock<Option<SystemTime>>,
-    /// Why the last reload was rejected. Kept apart from `last`, whose lock is held during disk IO.
+    /// Why the last reload was rejected. It has its own lock, so that readers never wait for disk IO.
     pub(crate) refusal: RwLock<Option<String>>,
     last: Mutex<Attempt>,
 }

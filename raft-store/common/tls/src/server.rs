@@ -25,7 +25,7 @@ pub struct ServerFiles {
     pub client_ca: Option<PathBuf>,
 }
 
-/// Accepts connections by TLS, with certificates that can be replaced. Clones share them.
+/// Accepts TLS connections. All clones share the same reloadable certificates.
 #[derive(Clone)]
 pub struct ServerTls(Arc<Reloading<Loaded>>);
 
@@ -62,7 +62,7 @@ impl ServerTls {
         watched.extend(files.client_ca.clone());
         let make = move || {
             let configs = ServerConfigs::load(&files, protocols)?;
-            // Serve a certificate that rustls accepts even if `Bundle` cannot parse its names.
+            // Ignore a parse error of `Bundle`: rustls accepted the certificate, so it can be served.
             let bundle =
                 Bundle::new(read_chain(&files.certificate)?, read_key(&files.key)?).ok().map(Arc::new);
             Ok(Loaded { configs, bundle })
@@ -85,7 +85,7 @@ impl ServerTls {
         self.0.current().bundle.clone()
     }
 
-    /// Completes a handshake with the `chosen` certificate, or else with that of the files.
+    /// Completes a handshake with the `chosen` certificate, or by default with the one loaded from disk.
     pub async fn finish<T: AsyncRead + AsyncWrite + Unpin>(
         &self,
         hello: ClientHello<T>,
@@ -128,7 +128,7 @@ impl ServerConfigs {
             &self.without_p384
         });
         if let Some(chosen) = chosen {
-            // The cloned configuration shares the session cache, but rustls resumes only for the same host.
+            // Use the host's certificate. Sharing the session cache is safe: rustls resumes only per host.
             Arc::make_mut(&mut config).cert_resolver =
                 Arc::new(SingleCertAndKey::from(chosen.certified.clone()));
         }

@@ -8,7 +8,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 #[derive(Debug)]
 pub enum Stream<T> {
     Plain(T),
-    /// Boxed, since the TLS buffers and keys would make every plain connection larger.
+    /// A TLS connection. It is boxed so that its buffers and keys do not enlarge the `Plain` variant too.
     Tls(Box<TlsStream<T>>),
 }
 

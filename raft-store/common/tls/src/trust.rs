@@ -15,9 +15,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
 use tokio_rustls::rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
-/// The CAs against which a client verifies servers.
 pub(crate) enum TrustedCas {
-    /// A file's CAs as of each handshake, so that replacing a CA needs no restart.
+    /// The CAs in a file, which is checked at each handshake so that replacing a CA needs no restart.
     File(Reloading<Arc<WebPkiServerVerifier>>),
     /// The system's CAs, loaded lazily at the first handshake because loading is slow.
     System,
