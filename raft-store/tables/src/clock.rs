@@ -34,12 +34,12 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// Returns the stamp for an entry that this node appends as the leader of `term`. Entries are stamped on
-    /// append, so a proposal that waited for a later term gets a stamp of that term.
+    /// Returns the timestamp for an entry that this node appends as the leader of `term`. Entries are stamped
+    /// on append, so a proposal that waited for a later term gets a stamp of that term.
     ///
-    /// The last two arguments matter only for a term's first stamp. `last_logged_ms` becomes the term's
-    /// `base`; in a new cluster it is the leader's wall clock. `leaderless_ms` is how long this node knew of
-    /// no leader before its election, or `None` if unknown, as after a restart.
+    /// The last two arguments matter only for a term's first stamp. `last_logged_ms` is the time that the
+    /// term starts from; in a new cluster it is the leader's wall clock. `leaderless_ms` is how long this
+    /// node knew of no leader before its election, or `None` if unknown, as after a restart.
     pub fn stamp(
         &mut self,
         term: u64,
@@ -77,8 +77,8 @@ impl ClusterClock {
 pub struct Stamp {
     /// Cluster time in milliseconds since the epoch.
     pub cluster_time_ms: u64,
-    /// Acquisitions may choose only drones whose heartbeat was recorded in this term. Set after a long time without a leader:
-    /// cluster time stood still, so older heartbeats look fresher than they are.
+    /// If set, backends may be placed only on drones that sent a heartbeat in this term. Set after a long
+    /// time without a leader: cluster time stood still, so older heartbeats look fresher than they are.
     pub own_term_only: bool,
 }
 

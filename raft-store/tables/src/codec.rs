@@ -43,8 +43,8 @@ pub const FORMAT_LEVEL_MAX: u32 = 7;
 pub const FORMAT_LEVEL_YIELDS: u32 = 7;
 /// From this level on, starting a key that has files is refused unless the request asks for files.
 pub const FORMAT_LEVEL_REQUIRED_FILES: u32 = 7;
-/// From this level on, a key's first start with a new template version can be undone whatever the origin of
-/// its files, and only restoring those files clears a pending undo.
+/// From this level on, a key's files can be rolled back after its first start with a new template version,
+/// wherever they came from. A pending rollback is cleared only by restoring those files.
 pub const FORMAT_LEVEL_LASTING_UNDOS: u32 = 7;
 /// From this level on, access tokens can have the role `lock`.
 pub const FORMAT_LEVEL_LOCK_ROLE: u32 = 7;
@@ -55,7 +55,7 @@ pub const FORMAT_LEVEL_OWNED_FILES: u32 = 7;
 pub const FORMAT_LEVEL_GRANTS: u32 = 7;
 /// From this level on, the event that frees a lock names its holder, and says how the lock ended.
 pub const FORMAT_LEVEL_LOCK_ENDS: u32 = 7;
-/// From this level on, a drone's late report that a backend's key expired replaces the end reason `lost`.
+/// From this level on, a `lost` backend's end reason is corrected if its drone later reports an expired key.
 pub const FORMAT_LEVEL_LATE_ENDS: u32 = 7;
 /// The version byte of types that have only ever had one layout.
 const VERSION: u8 = 1;

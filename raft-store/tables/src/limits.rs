@@ -3,9 +3,9 @@
 pub const HOUR_MS: u64 = 60 * 60 * 1000;
 pub const WEEK_MS: u64 = 7 * 24 * HOUR_MS;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
-/// Checksums are published at multiples of this log index. It is small so that an idle cluster compares soon,
-/// after at most fifteen empty entries. The schedule must depend on the index alone: a diverged replica that
-/// published at other indexes would never be detected.
+/// Replicas publish their state's checksum at every multiple of this log index. The value is small, so an
+/// idle cluster needs at most fifteen empty entries to compare. The schedule must depend on the index alone:
+/// a diverged replica that published at other indexes would never be detected.
 pub const CHECKSUM_EVERY: u64 = 16;
 /// Published checksums are kept in levels. Each level keeps the newest [`CHECKSUMS_PER_LEVEL`] multiples of its spacing,
 /// which is [`CHECKSUM_EVERY`] on the first level and grows by this factor from level to level.
@@ -18,9 +18,9 @@ pub const CHECKSUMS_PER_LEVEL: u64 = 16;
 pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL as usize + 2;
 /// Most checksums in the record of a disagreement between replicas, which has one per member.
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
-/// How many outages are recorded. A restored copy replaces the cluster only if it was made during one.
+/// How many outages are remembered. A cluster yields to a restored copy only if it was restored during one.
 pub const OUTAGES_KEPT: usize = 16;
-/// How many of its restored copies a cluster remembers its verdict on. This exceeds the number of members.
+/// How many restored copies of itself a cluster remembers having judged. More than it can have members.
 pub const SUCCESSORS_KEPT: usize = 32;
 /// Most ranges of used member ids. At the limit, a leader accepts only an id adjacent to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;

@@ -69,7 +69,7 @@ pub struct ProgressRecord {
     pub key_events: u64,
 }
 
-/// `meta/checksums`: the record of diverged replicas (invariant 6). Absent until checksums first differ.
+/// `meta/checksums`: records that replicas' states have diverged. Absent until their checksums first differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ChecksumsRecord {
     /// The unresolved disagreement between the voters' checksums, if any. While set, no key is acquired.
@@ -94,7 +94,6 @@ pub struct ChecksumSplit {
     pub values: Vec<(u64, u64)>,
 }
 
-/// The checksum that an operator declared to be right.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct AcceptedChecksum {
     pub index: u64,

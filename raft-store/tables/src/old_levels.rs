@@ -25,19 +25,20 @@ pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
 pub const FORMAT_LEVEL_FILES: u32 = 3;
 /// From this level on, keys can have alarms.
 pub const FORMAT_LEVEL_ALARMS: u32 = 3;
-/// From this level on, templates can name origins and namespaces, and a revocation can have an issuer or close connections.
+/// From this level on, templates can list origins and namespaces, and revoking tokens can be limited to one
+/// issuer or close open connections.
 pub const FORMAT_LEVEL_SITES: u32 = 3;
 /// From this level on, there are join tokens and machines.
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// From this level on, one write can renew all of a drone's keys that have the same ttl.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
-/// From this level on, after another cluster takes over a file store, a key waits for the drone that last
-/// wrote its files to upload them, or records a possible loss.
+/// From this level on, after a restored cluster takes over a file store, a key waits until the drone that
+/// last wrote its files has uploaded them. If it starts without them, a possible loss is recorded.
 pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
-/// From this level on, a key's alarm outlives the backend that set it, and is reinstated if the files of the
-/// backend that cleared it are lost.
+/// From this level on, a key's alarm (a scheduled start) outlives the backend that set it. If a backend
+/// clears the alarm and its unsaved files are then lost, the alarm is set again.
 pub const FORMAT_LEVEL_LASTING_ALARMS: u32 = 4;
 /// From this level on, trying a new template version on a key first waits for the final save of its files,
 /// and restores that save if the version never gets ready.
@@ -68,7 +69,7 @@ pub const FORMAT_LEVEL_ISOLATION: u32 = 5;
 pub const FORMAT_LEVEL_DRAIN_TIMEOUT: u32 = 5;
 /// From this level on, a start can have `probe_as_visitor`.
 pub const FORMAT_LEVEL_VISITOR_PROBES: u32 = 5;
-/// From this level on, the deletion of a key is remembered, so that drones can archive output by key.
+/// From this level on, a key's deletion is recorded, so that drones can archive backends' output by key.
 pub const FORMAT_LEVEL_KEY_OUTPUT: u32 = 5;
 /// From this level on, the state has the certificates that proxies serve.
 pub const FORMAT_LEVEL_TLS: u32 = 5;
@@ -76,9 +77,9 @@ pub const FORMAT_LEVEL_TLS: u32 = 5;
 pub const FORMAT_LEVEL_CODE: u32 = 5;
 /// From this level on, a key's files are saved before any change of template version, not only a trial run.
 pub const FORMAT_LEVEL_SAVED_DEPLOYS: u32 = 5;
-/// From this level on, a lock can be stopped, and marked as one that its program releases by itself.
+/// From this level on, a lock's holder can be told to stop, and can declare that it releases the lock itself.
 pub const FORMAT_LEVEL_STOPPED_LOCKS: u32 = 6;
-/// From this level on, a restore of files may lock an always-running key that is paused or has no files.
+/// From this level on, restoring files may lock an always-running key, if the key is paused or has no files.
 pub const FORMAT_LEVEL_UPLOADED_RESTORES: u32 = 6;
 /// From this level on, a cluster records its outages, and stops when a restored copy has replaced it.
 pub const FORMAT_LEVEL_SUCCESSORS: u32 = 6;
@@ -87,7 +88,7 @@ pub const FORMAT_LEVEL_KEY_VERSIONS: u32 = 6;
 /// From this level on, host names' DNS is monitored, and failed certificate orders are retried within limits.
 pub const FORMAT_LEVEL_HOST_CHECKS: u32 = 6;
 
-/// Returns the format level at which to restore a backup of `level`, if its keys may have ttls of their own.
+/// Raises a backup's format `level`, if necessary, to the first level that supports per-key ttls.
 pub fn with_ceiling(level: u32) -> u32 {
     level.max(FORMAT_LEVEL_OWN_LEASES)
 }

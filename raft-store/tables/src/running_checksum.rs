@@ -1,4 +1,4 @@
-//! The running checksum (invariant 6), equal on replicas that applied the same entries to the same state.
+//! The running checksum of all writes, equal on replicas that applied the same entries to the same state.
 
 use crate::kv::Writes;
 use crate::limits::{CHECKSUM_EVERY, CHECKSUM_LEVEL_FACTOR, CHECKSUM_LEVELS, CHECKSUMS_PER_LEVEL};

@@ -13,7 +13,7 @@ use bincode::{Decode, Encode};
 
 /// The shortest leaderless period that counts as an outage rather than an election.
 pub const OUTAGE_MS_MIN: u64 = 10_000;
-/// An outage must also last this many election timeouts. Detecting a lost leader takes up to four.
+/// The minimum length of an outage, in election timeouts. Merely detecting a lost leader takes up to four.
 const OUTAGE_TIMEOUTS_MIN: u64 = 5;
 /// How long a leader may have served after its last entry. An idle leader ticks about every second, and its
 /// recorded wall clock offset can be off by another second.
@@ -41,8 +41,8 @@ impl RestoreOrigin {
         Self { ran_ms: self.ran_ms.max(wall_ms.saturating_sub(self.index / 1000)), ..self }
     }
 
-    /// Returns whether this cluster was restored from `cluster_id`, whose own origin is `own`. A later
-    /// restore of the same ancestor counts too, since a cluster can be lost before its first backup.
+    /// Returns whether this cluster was restored from cluster `cluster_id`, or from the same source as that
+    /// one (`own`) but later. The second case covers a restored cluster that is lost before its first backup.
     pub fn succeeds(&self, cluster_id: &str, own: Option<&Self>) -> bool {
         self.from_cluster_id == cluster_id
             || own.is_some_and(|own| own.from_cluster_id == self.from_cluster_id && own.index < self.index)
@@ -161,7 +161,7 @@ impl SuccessorsRecord {
         }
     }
 
-    /// Returns the restored copies that must stop. Empty if this cluster was replaced: its copy must run.
+    /// Returns the ids of restored copies that must stop. Empty if one of them has replaced this cluster.
     pub fn outlasted(&self) -> &[String] {
         if self.superseded_by.is_none() { &self.judged } else { &[] }
     }

@@ -73,7 +73,7 @@ impl<'a> Txn<'a> {
         self.entry_writes.insert((table, key), None);
     }
 
-    /// Begins a transaction with the previous one's cached records. `base` must already contain its writes.
+    /// Begins a transaction that reuses `head` from the previous one, whose writes must already be in `base`.
     pub fn after(base: &'a dyn ReadState, head: Option<Head>) -> Self {
         Self { head, ..Self::new(base) }
     }

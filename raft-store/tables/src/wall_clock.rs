@@ -60,7 +60,7 @@ impl<R: ReadState> View<R> {
         if let Some(record) = self.0.get(Table::Meta, row_keys::WALL_CLOCK)? {
             return decode(&record);
         }
-        // If the cluster has recorded offsets since it was formed, no record means an offset of 0.
+        // Assume an offset of 0 only if the cluster has been at a level that records offsets from the start.
         let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
         Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((ClusterTime::from_ms(0), 0))) })
     }
