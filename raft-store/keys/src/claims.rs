@@ -1,8 +1,8 @@
-//! Claims make acquiring a lock idempotent and revocable. A claim is deleted with its key.
+//! Makes acquiring a lock idempotent and revocable with a *claim*: a request id that is stored with the key.
 //!
-//! All attempts of one request carry the same claim. The first to be applied acquires the key, and the others get its token again
-//! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring
-//! attempt can have handed out the token, and if that attempt did not, the key can be freed at once (invariant 1).
+//! All attempts of a request carry the same claim. The first one applied acquires the key. Later ones get the
+//! same token, but only after a controller has renewed the key. So until the first renewal, only the first
+//! attempt can have handed out the token. If it did not, the key can be freed at once (invariant 1).
 
 use crate::commands::{Lock, Withdrawal};
 use crate::context::EntryContext;

@@ -19,7 +19,7 @@ pub enum Withdrawal {
     /// Cancels one attempt, because the controller that served it never responded with the token.
     Attempt {
         attempt: u64,
-        /// The attempt's `Idempotency-Key`. Its record is deleted when the key is freed.
+        /// The attempt's `Idempotency-Key`, whose stored response is deleted if this frees the lock.
         recorded_as: Option<String>,
     },
     /// Cancels all attempts of the request with this claim id, because the client has given up.
@@ -37,7 +37,7 @@ pub struct LockToken {
 /// An entry of the expiry index, naming a key that a sweep frees if it has expired.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct SweepKey {
-    /// The expiry under which the index has the key. Renewals do not update it.
+    /// The time under which the expiry index lists the key. After a renewal, the real expiry is later.
     pub indexed_at_ms: u64,
     pub namespace: String,
     pub name: String,
@@ -48,7 +48,7 @@ pub struct SweepKey {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewRound {
     pub own_ttl_ms: Option<u64>,
-    /// The [`crate::Round::serial`] that the proposer saw, to detect that keys have joined or left since.
+    /// The round's [`crate::Round::serial`] when this was proposed, to detect keys that joined or left since.
     pub serial: u64,
     /// The [ids](RenewKey::id) of the keys that leave the round without being renewed.
     pub leave: Vec<String>,

@@ -13,7 +13,6 @@ use holdfast_tables::codec::{OneVersion, decode};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::files::Save;
 
-/// How many events a search reads at a time.
 const EVENTS_PER_READ: u64 = 1024;
 
 impl OneVersion for KeyEventRecord {}
@@ -89,8 +88,8 @@ pub impl<R: ReadState> View<R> {
                 beyond = middle;
             }
         }
-        // Read the write position again, since entries may have overwritten events during the search. Unless
-        // `first` is event 0, the event before it must still be in the ring, to rule out a gap.
+        // Read the ring buffer's write position again, since new events may have overwritten old ones during
+        // the search. The event before `first`, if any, must still be there to prove that none was missed.
         let (end, _) = key_events_end(self)?;
         let is_known = first == 0 || first > end.saturating_sub(u64::from(kept)).max(oldest);
         Ok(is_known.then_some(first))
@@ -135,7 +134,7 @@ pub impl<R: ReadState> View<R> {
             for (_, row) in self.0.scan(Table::KeyEvents, &start, None, (end - first) as usize)?.iter().rev()
             {
                 let event: KeyEventRecord = decode(row)?;
-                // An event that is not older than the previous one was written after this search began.
+                // Detect an overwritten slot: going backwards, each event must be older than the last.
                 let is_overwritten = event.at >= previous;
                 if is_overwritten || found.len() == limit {
                     return Ok(found);

@@ -64,7 +64,7 @@ pub enum KeyNotice {
 pub struct Tally {
     /// Keys that expired instead of being released. Each indicates a lost drone or program.
     pub expired_keys: u64,
-    /// Keys renewed late: past halfway from when the renewal was due to when the backend would get SIGTERM.
+    /// Keys whose renewal came after the midpoint between its due time and the backend's SIGTERM deadline.
     pub late_renewals: u64,
 }
 

@@ -20,8 +20,8 @@ appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 pub struct LeasePage {
     /// Sorted by id; at most [`LEASES_PER_PAGE_MAX`]. An empty page remains until it is swept.
     pub leases: Vec<PagedLease>,
-    /// The page's time in the index `page_expiry`. `None` if it was last indexed at format level 1; such a
-    /// page accepts no key with its own ttl.
+    /// The time under which the index `page_expiry` lists this page. `None` if the page was last indexed at
+    /// format level 1. Such a page accepts only keys with the cluster's default ttl.
     pub indexed_at_ms: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ pub struct PagedLease {
     pub renewable: Renewable,
 }
 
-/// Caches whether a key's next renewal is allowed. The first two variants are encoded like a `bool`.
+/// Caches whether a key may be renewed. The first two variants must stay encoded like `false` and `true`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum Renewable {
     /// Not cached: the next renewal must read the records of the backend and the key.
@@ -62,7 +62,7 @@ impl PagedLease {
 }
 
 impl LeasePage {
-    /// The time in the expiry index of a page that needs no sweep, because renewal rounds cover all its keys.
+    /// The `page_expiry` time of a page that sweeps skip, since all its keys expire with a renewal round.
     pub const NEVER: u64 = u64::MAX;
 
     /// Returns the earliest expiry among the page's keys that are not in a renewal round.
@@ -104,7 +104,7 @@ impl Encode for PagedId {
     }
 }
 
-/// Works only with a reader over a byte slice, which [`holdfast_tables::codec`] always uses.
+/// Decodes the id in place. Needs a reader over a byte slice, which [`holdfast_tables::codec`] always uses.
 impl<C> Decode<C> for PagedId {
     fn decode<D: Decoder<Context = C>>(decoder: &mut D) -> Result<Self, DecodeError> {
         let length = usize::decode(decoder)?;

@@ -32,8 +32,8 @@ pub struct KeyRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Claim {
     pub id: u128,
-    /// The attempt of the request that acquired the key, while no other attempt can have handed out the
-    /// token. The first renewal clears it.
+    /// The id of the attempt that acquired the key. The first renewal clears it, because from then on a retry
+    /// of the request may also have handed out the token.
     pub only_attempt: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ impl KeyRecord {
             && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
-    /// Notes that a renewal proves the holder has its token, so a failed acquire must not free the key.
+    /// Records, on a renewal, that the holder has its token, so withdrawing the attempt cannot free the key.
     pub(crate) fn mark_received(&mut self) {
         if let Some(claim) = &mut self.claim {
             claim.only_attempt = None;

@@ -20,7 +20,7 @@ pub fn release(
     release_as(cx, namespace, name, key, LockEnd::Released)
 }
 
-/// Frees a key. For a lock, the event records `reported` as how it ended, unless it expired or was stopped.
+/// Frees a key. A lock's event gives `reported` as the cause, unless the lock expired or was stopped.
 pub(crate) fn release_as(
     cx: &mut EntryContext<impl Platform>,
     namespace: &str,

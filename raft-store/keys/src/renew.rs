@@ -41,8 +41,8 @@ pub fn renew_keys(
         let stored = cx.view().lease_page(&row_key)?;
         let is_new = stored.is_none();
         let mut page = stored.unwrap_or_default();
-        // Keys join a renewal round only if their page's time in the expiry index is known, because leaving
-        // the round may have to lower that time.
+        // Let keys join a shared renewal round only if we know their page's time in the index `page_expiry`,
+        // because a key that leaves the round may have to lower that time.
         let joins = mode == RenewMode::JoinRounds && (is_new || page.indexed_at_ms.is_some());
         for &(_, at) in of_page {
             let item = &items[at];
@@ -84,7 +84,7 @@ pub fn renew_round(
     request: &RenewRound,
 ) -> Result<Option<RenewOutcome>, StateError> {
     if cx.superseded_by.is_some() {
-        // Decline, so that the proposer retries with a list of the keys, and each key gets its own refusal.
+        // This cluster was replaced. Decline, so that the caller retries by key and gets a refusal for each.
         return Ok(None);
     }
     let &RenewRound { own_ttl_ms, serial, ref leave, members } = request;
@@ -116,7 +116,7 @@ pub fn renew_round(
     }
     let lease = cx.cluster()?.lease.or_ttl(own_ttl_ms);
     if is_late(cx, renewer, round.expires_at_ms, &lease) {
-        // Check each key, since some may have been renewed individually after the round's last renewal.
+        // Count late renewals key by key, since some keys may have been renewed individually in between.
         for member in cx.view().members(renewer, own_ttl_ms)? {
             count_if_late(cx, renewer, member.expires_at_ms.max(round.expires_at_ms), &lease);
         }
@@ -182,7 +182,7 @@ fn renew_by_records<P: Platform>(
     let own_ttl_ms = match (renewer, &key.holder) {
         (Renewer::Drone(_), _) if key.backend_id() == Some(id) => backend_ttl_ms,
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
-            // Never move a lock to another client's lease page: readers rely on that, and it costs a write.
+            // Refuse a lock that another client renews: moving it would cost a write and mislead readers.
             if key.is_paged() && key.client != client {
                 return Ok(RenewOutcome::Unknown);
             }

@@ -63,7 +63,7 @@ fn sweep_rounds(cx: &mut EntryContext<impl Platform>) -> Result<(), StateError> 
             expired.push(Renewable::InRound(round.own_ttl_ms));
             rewritten += match renewer {
                 Renewer::Drone(_) => pages,
-                // Count at most one rewritten page per lock, since there may be many clients with few locks.
+                // Charge a client at most one page per lock, so that a sweep can handle many small clients.
                 Renewer::Client { .. } => pages.min(members),
             };
         }
