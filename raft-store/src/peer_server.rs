@@ -26,6 +26,7 @@ use bytes::Bytes;
 use futures::{FutureExt, SinkExt, StreamExt};
 use holdfast_state::log::Proposal;
 use holdfast_tables::codec::{decode, encode};
+use holdfast_tls::tcp;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use openraft::storage::Snapshot;
@@ -56,18 +57,10 @@ impl PeerServer {
             usize::try_from(open_files::peers(open_files::limit())).unwrap_or(usize::MAX),
         ));
         loop {
-            let accepted = tokio::select! {
-                accepted = listener.accept() => accepted,
+            let report = |error| tracing::warn!(%error, "a peer's connection can't be accepted");
+            let (stream, from) = tokio::select! {
+                accepted = tcp::accept(&listener, report) => accepted,
                 () = cancel.cancelled() => return,
-            };
-            let (stream, from) = match accepted {
-                Ok(accepted) => accepted,
-                Err(error) => {
-                    tracing::warn!(%error, "a peer's connection can't be accepted");
-                    // Back off, since the process may be out of file descriptors.
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                    continue;
-                }
             };
             let Ok(permit) = permits.clone().try_acquire_owned() else {
                 tracing::warn!(%from, "too many peer connections; refused one");

@@ -4,7 +4,7 @@
 //! the data. A waiting connection therefore reads from `TCP_INFO` when the kernel last heard from the peer.
 
 use crate::limits::Limits;
-use nix::libc;
+use holdfast_tls::tcp::{self, TcpKeepalive};
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
@@ -48,17 +48,10 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
-        let socket = socket2::SockRef::from(&stream);
-        let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
+        let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
         // Time out a live peer that has stopped reading, but late enough that the client gets its 504 first.
         let stall_max = limits.response.saturating_add(limits.client_silence);
-        let set = stream
-            .set_nodelay(true)
-            .and_then(|()| socket.set_tcp_keepalive(&probes))
-            .and_then(|()| socket.set_tcp_user_timeout(Some(stall_max)));
-        if let Err(error) = set {
-            tracing::debug!(%error, "a socket option cannot be set");
-        }
+        tcp::set_options(&stream, &probes, stall_max);
         let silence_max = limits.client_silence;
         let next_check = Box::pin(sleep(silence_max / CHECKS_PER_SILENCE));
         Self {
@@ -97,20 +90,7 @@ impl Socket {
     }
 
     fn is_peer_dead(&self) -> bool {
-        let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: `tcp_info` holds only integers, so zeros are valid, and the kernel writes at most `bytes`.
-        let info = unsafe {
-            let mut info: libc::tcp_info = std::mem::zeroed();
-            let socket = self.stream.as_raw_fd();
-            libc::getsockopt(
-                socket,
-                libc::IPPROTO_TCP,
-                libc::TCP_INFO,
-                (&raw mut info).cast(),
-                &raw mut bytes,
-            );
-            info
-        };
+        let info = tcp::info(self.stream.as_raw_fd());
         let silence = Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into());
         silence >= self.silence_max && info.tcpi_retransmits.max(info.tcpi_probes) >= UNANSWERED_MIN
     }

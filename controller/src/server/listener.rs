@@ -18,6 +18,7 @@ use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
 use bytes::Bytes;
+use holdfast_tls::tcp::{self, TcpKeepalive};
 use holdfast_tls::{ServerTls, Stream, explain};
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
@@ -34,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -48,8 +49,6 @@ const TIME_PER_BODY_BYTE: Duration = Duration::from_millis(1);
 /// Maximum size of a request's head, and of the read-ahead buffer.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
-/// Pause after a failed `accept`, so that file descriptors can become free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// Upper limit on connections, enough for all drones, streams, watches and waiting connects.
 const CONNECTIONS_MAX: u64 = 49_152;
@@ -90,24 +89,18 @@ pub async fn serve(
     let all = Arc::new(Connections { limits, slots, waiting: Mutex::default() });
     let tasks = TaskTracker::new();
     let mut refusals = Refusals::default();
+    let probes = TcpKeepalive::new().with_time(GONE_TIMEOUT / 3).with_interval(GONE_TIMEOUT / 6);
     for id in 0.. {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+        let report = |error| refusals.add(&format_args!("it can't be accepted: {error}"));
+        let (stream, from) = tokio::select! {
+            accepted = tcp::accept(&listener, report) => accepted,
             () = stopping.cancelled() => break,
-        };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                refusals.add(&format_args!("it can't be accepted: {error}"));
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
         };
         let Some(slot) = all.slot().await else {
             refusals.add(&format_args!("all {} connections are in use", limits.connections));
             continue;
         };
-        set_options(&stream);
+        tcp::set_options(&stream, &probes, GONE_TIMEOUT);
         let owner = holdfast_sockets::is_from_owner(&stream).then_some(FromOwner);
         let early = Arc::new(EarlyBytes::default());
         let socket = Socket::new(stream, early.clone(), slot);
@@ -125,18 +118,6 @@ pub async fn serve(
     drop(listener);
     tasks.close();
     tasks.wait().await;
-}
-
-fn set_options(stream: &TcpStream) {
-    let socket = socket2::SockRef::from(stream);
-    let keep_alive = socket2::TcpKeepalive::new().with_time(GONE_TIMEOUT / 3).with_interval(GONE_TIMEOUT / 6);
-    let set = stream
-        .set_nodelay(true)
-        .and_then(|()| socket.set_tcp_keepalive(&keep_alive))
-        .and_then(|()| socket.set_tcp_user_timeout(Some(GONE_TIMEOUT)));
-    if let Err(error) = set {
-        tracing::debug!(%error, "a socket option can't be set");
-    }
 }
 
 #[derive(Default)]
@@ -403,6 +384,7 @@ mod tests {
     use super::*;
     use axum::routing::{any, get, post};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
 
     const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
     const TEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -16,13 +16,12 @@ use crate::transport::certificates;
 use crate::transport::frames::reply;
 use crate::transport::opening::Openings;
 use crate::transport::wire::{Bind, Greeting, Opening, OpeningReply, Refusal};
-use holdfast_tls::CertificateDer;
+use holdfast_tls::{CertificateDer, tcp};
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -183,20 +182,12 @@ impl WaitingInner {
 async fn run(shared: Arc<WaitingInner>, listener: TcpListener) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+        let report = |error| tracing::warn!(%error, "failed to accept a peer while waiting to join");
+        let (stream, from) = tokio::select! {
+            accepted = tcp::accept(&listener, report) => accepted,
             // Stop listening once this process has a member id, or the leader would keep sending that id.
             () = shared.named() => return,
             () = shared.life.cancel.cancelled() => return,
-        };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                tracing::warn!(%error, "failed to accept a peer while waiting to join");
-                // Back off, since the process may be out of file descriptors.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            }
         };
         let Ok(permit) = permits.clone().try_acquire_owned() else {
             tracing::warn!(%from, "too many connections; refused one");

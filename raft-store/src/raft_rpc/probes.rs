@@ -3,10 +3,11 @@
 use crate::raft::types::Member;
 use crate::transport::client::{Connection, connect};
 use crate::transport::endpoint::Endpoint;
-use crate::transport::frames::{rpc_frame, tcp_info};
+use crate::transport::frames::rpc_frame;
 use crate::transport::wire::{Mode, Request};
 use futures::{SinkExt, StreamExt};
 use holdfast_tables::codec::encode;
+use holdfast_tls::tcp;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::os::fd::AsRawFd;
@@ -40,7 +41,7 @@ impl Probes {
         let socket = connection.frames.get_ref().socket();
         // Reset on close, so that the kernel does not keep sending an abandoned probe. Best effort.
         let _ = socket.set_zero_linger();
-        let segment = tcp_info(socket.as_raw_fd()).map_or(0, |info| info.tcpi_snd_mss as usize);
+        let segment = tcp::info(socket.as_raw_fd()).tcpi_snd_mss as usize;
         let request = Request::Probe(vec![0; bytes.max(segment.min(SEGMENT_BYTES_MAX))]);
         // One request is in flight at a time, so its id does not matter.
         let frame = rpc_frame(0, &encode(&request));

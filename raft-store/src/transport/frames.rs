@@ -6,7 +6,7 @@ use futures::SinkExt;
 use futures::stream::SplitSink;
 use holdfast_tables::codec::encode;
 use holdfast_tls::Stream;
-use socket2::{SockRef, TcpKeepalive};
+use holdfast_tls::tcp::{self, TcpKeepalive};
 use std::io;
 use std::os::fd::RawFd;
 use std::time::Duration;
@@ -57,43 +57,16 @@ pub async fn write_queued(
     Ok(())
 }
 
-pub fn set_options(stream: &TcpStream) {
-    // Disable Nagle's algorithm. A failure only costs latency.
-    let _ = stream.set_nodelay(true);
-    if let Err(error) = keep_alive(stream) {
-        tracing::debug!(%error, "a socket option can't be set; a vanished peer is noticed later");
-    }
-}
-
 /// Enables TCP keepalive and a send timeout, so that a vanished peer does not hold a connection forever.
-fn keep_alive(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
+pub fn set_options(stream: &TcpStream) {
     let probes = TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(3));
-    socket.set_tcp_keepalive(&probes.with_retries(3))?;
-    socket.set_tcp_user_timeout(Some(Duration::from_secs(15)))
-}
-
-/// Returns the kernel's `TCP_INFO` for `socket`, or `None` on failure.
-pub fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
-    let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the structure holds only integers, and the kernel writes at most `bytes` of it.
-    unsafe {
-        let mut info: libc::tcp_info = std::mem::zeroed();
-        let code = libc::getsockopt(
-            socket,
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut bytes,
-        );
-        (code == 0).then_some(info)
-    }
+    tcp::set_options(stream, &probes.with_retries(3), Duration::from_secs(15));
 }
 
 /// Returns true if `socket` has data in flight, and the peer's last TCP ACK is more recent than `within`.
 pub fn is_sending(socket: RawFd, within: Duration) -> bool {
-    tcp_info(socket)
-        .is_some_and(|info| info.tcpi_unacked > 0 && u128::from(info.tcpi_last_ack_recv) < within.as_millis())
+    let info = tcp::info(socket);
+    info.tcpi_unacked > 0 && u128::from(info.tcpi_last_ack_recv) < within.as_millis()
 }
 
 pub async fn reply(frames: &mut Frames, reply: Greeting<OpeningReply>) -> io::Result<()> {

@@ -5,6 +5,7 @@ use super::http;
 use crate::certificates::Certificates;
 use crate::proxy::Proxy;
 use holdfast_api::key_url::host_name;
+use holdfast_tls::tcp;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -37,10 +38,7 @@ impl Responder {
         F: Future<Output = io::Result<()>> + Send + 'static,
     {
         loop {
-            let Ok((stream, peer)) = listener.accept().await else {
-                sleep(ERROR_PAUSE).await;
-                continue;
-            };
+            let (stream, peer) = tcp::accept(&listener, drop).await;
             let proxy = self.proxy.clone();
             if proxy.connections.len() >= proxy.limits.connections {
                 proxy.metrics.refused.inc();

@@ -10,7 +10,7 @@ use crate::saves::held_stream::HeldUpgrade;
 use crate::socket::Socket;
 use crate::wind_down::Opening;
 use half_close::{HalfClose, Requests};
-use holdfast_tls::Stream;
+use holdfast_tls::{Stream, tcp};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::rt::Executor;
@@ -43,8 +43,6 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 /// Limits the HTTP/2 streams that a client resets before the proxy accepts them, to more than one poll can
 /// read. Also limits the streams that the proxy resets for errors, such as data sent long after a refusal.
 const RESETS_MAX: usize = 8_192;
-/// Pause after a failed accept, to let file descriptors become free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// How long a TLS handshake may wait for a certificate. The limit leaves time for the rest of the handshake.
 const HANDSHAKE_HOLD_MAX: Duration = Duration::from_secs(60);
@@ -67,17 +65,9 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener) {
         }
     };
     loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
+        let (stream, from) = tokio::select! {
+            accepted = tcp::accept(&listener, |error| complain(&error)) => accepted,
             () = proxy.stopping.cancelled() => return,
-        };
-        let (stream, from) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                complain(&error);
-                sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
         };
         if proxy.connections.len() >= proxy.limits.connections {
             complain(&format_args!("{} are already open", proxy.limits.connections));

@@ -8,7 +8,7 @@ use crate::store::traffic::{Stall, Wait};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use holdfast_tls::{ClientTls, Stream};
+use holdfast_tls::{ClientTls, Stream, tcp};
 use http::{Extensions, Request, Response, Uri};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -128,16 +128,9 @@ struct SocketState {
 
 impl SocketState {
     fn delivery(&self) -> Option<Delivery> {
+        // Hold the lock, so that the descriptor stays open.
         let open = self.descriptor.lock();
-        let descriptor = (*open)?;
-        let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
-        // SAFETY: `tcp_info` consists of integers, and the kernel writes at most `len` bytes of it. What it
-        // does not write stays zero, which reads as no progress. The lock keeps the descriptor open.
-        let info = unsafe {
-            let mut info: libc::tcp_info = std::mem::zeroed();
-            libc::getsockopt(descriptor, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &mut len);
-            info
-        };
+        let info = tcp::info((*open)?);
         Some(Delivery {
             bytes: info.tcpi_bytes_acked + info.tcpi_bytes_received,
             has_backlog: info.tcpi_unacked > 0 || info.tcpi_notsent_bytes > 0,

@@ -26,6 +26,7 @@ mod presented;
 mod reload;
 mod server;
 mod stream;
+pub mod tcp;
 mod trust;
 
 pub use bundle::{Bundle, wildcard_of};
