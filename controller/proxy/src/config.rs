@@ -19,9 +19,10 @@ const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
 const NAME_PREFIX: &str = "px";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[repr(i32)]
 pub(crate) enum StopSignal {
-    Term,
-    Int,
+    Term = nix::libc::SIGTERM,
+    Int = nix::libc::SIGINT,
 }
 
 /// Routes the URLs that connect returns to their backends.

@@ -2,19 +2,16 @@
 //!
 //! This is not in `main.rs`, which would compile the library's async functions a second time.
 
-use crate::config::{Config, StopSignal};
+use crate::config::Config;
 use crate::limits::Limits;
 use crate::server::Server;
+use futures::FutureExt;
 use holdfast_api::Build;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use std::io;
+use holdfast_settings::{Signals, raise_open_files};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::ExitCode;
-use tokio::signal::unix::{SignalKind, signal};
-
-/// The open files limit to assume if it cannot be read.
-const OPEN_FILES_DEFAULT: u64 = 1024;
+use tokio::signal::unix::SignalKind;
 
 pub fn run_program() -> ExitCode {
     // Take the listener first, so that invalid settings do not leave an unserved port open. SAFETY: this is
@@ -46,35 +43,18 @@ pub fn run_program() -> ExitCode {
     }
 }
 
-/// Raises the limit of open files as far as the system allows, and returns it.
-fn raise_open_files() -> u64 {
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most).map(|()| most));
-    raised.unwrap_or_else(|error| {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
-        getrlimit(Resource::RLIMIT_NOFILE).map_or(OPEN_FILES_DEFAULT, |(limit, _)| limit)
-    })
-}
-
 async fn run(config: Config, limits: Limits, inherited: Option<TcpListener>) -> Result<(), String> {
-    let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
-    let mut terminate = listen(SignalKind::terminate())?;
-    let mut interrupt = listen(SignalKind::interrupt())?;
-    let restart_signal = config.restart_signal;
+    let mut signals = Signals::catch([SignalKind::terminate(), SignalKind::interrupt()])
+        .map_err(|error| format!("cannot receive signals: {error}"))?;
+    let restart_signal = config.restart_signal.map(|signal| signal as i32);
     let server = Server::start(config, limits, inherited).await.map_err(|error| error.to_string())?;
     holdfast_logging::notify_started("listening");
     let is_restart = tokio::select! {
-        _ = terminate.recv() => restart_signal == Some(StopSignal::Term),
-        _ = interrupt.recv() => restart_signal == Some(StopSignal::Int),
+        signal = signals.next() => restart_signal == Some(signal),
         () = holdfast_tls::keep_fresh(server.certificates()) => false,
     };
     tracing::info!("stopping; a second signal ends open connections at once");
-    let hurry = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    };
+    let hurry = signals.next().map(drop);
     if is_restart {
         keep_port_open(&server);
         server.stop_for_restart(hurry).await;

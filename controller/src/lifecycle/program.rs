@@ -10,10 +10,11 @@ use clap::Parser;
 use futures::FutureExt;
 use holdfast_api::Build;
 use holdfast_raft_store::OpenError;
+use holdfast_settings::{Signals, raise_open_files};
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Instant;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
 const WRONG_USE: u8 = 2;
 const FAILED: u8 = 1;
@@ -61,16 +62,6 @@ fn export(data_dir: &std::path::Path) -> ExitCode {
     }
 }
 
-/// Raises the open-file limit to its maximum, since each drone and client needs a descriptor.
-fn raise_open_files() {
-    use nix::sys::resource::{Resource, getrlimit, setrlimit};
-    let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
-    if let Err(error) = raised {
-        tracing::warn!(%error, "the limit of open files cannot be raised; it may be too low for more than a few hundred drones");
-    }
-}
-
 /// Sets the umask so that new files are private. Directories stay traversable, as they may hold mounts.
 fn create_private_files() {
     use nix::sys::stat::{Mode, umask};
@@ -93,15 +84,10 @@ fn ignore_signals() {
 }
 
 async fn stop() {
-    match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
-        (Ok(mut terminate), Ok(mut interrupt)) => {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-        }
+    match Signals::catch([SignalKind::terminate(), SignalKind::interrupt()]) {
+        Ok(mut signals) => drop(signals.next().await),
         // Keep running without handlers: SIGKILL still works, and loses no acknowledged write.
-        (Err(error), _) | (_, Err(error)) => {
+        Err(error) => {
             tracing::error!(%error, "failed to install signal handlers");
             std::future::pending().await
         }

@@ -34,12 +34,13 @@ use holdfast_guard::{
 };
 use holdfast_link::discovery::{Discovery, Members};
 use holdfast_link::interfaces::public_addresses;
+use holdfast_settings::Signals;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -443,16 +444,11 @@ async fn run_on(
 }
 
 fn forward_signals(inputs: mpsc::Sender<Event>) -> io::Result<impl Future<Output = ()>> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut hang_up = signal(SignalKind::hangup())?;
+    let mut signals =
+        Signals::catch([SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()])?;
     Ok(async move {
         loop {
-            let event = tokio::select! {
-                _ = terminate.recv() => Event::Stop,
-                _ = interrupt.recv() => Event::Stop,
-                _ = hang_up.recv() => Event::Leave,
-            };
+            let event = if signals.next().await == libc::SIGHUP { Event::Leave } else { Event::Stop };
             if inputs.send(event).await.is_err() {
                 return;
             }

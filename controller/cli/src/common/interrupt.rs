@@ -1,34 +1,13 @@
 //! Catches signals, so that a command can clean up or pass them on.
 
 use super::error::CliError;
+pub(crate) use holdfast_settings::Signals;
 use nix::libc;
-use std::future::poll_fn;
 use std::ptr::null;
-use std::task::Poll;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::SignalKind;
 
-pub(crate) struct Signals(Vec<(i32, Signal)>);
-
-impl Signals {
-    pub(crate) fn catch(kinds: impl IntoIterator<Item = SignalKind>) -> Result<Self, CliError> {
-        let caught = kinds.into_iter().map(|kind| Ok((kind.as_raw_value(), signal(kind)?)));
-        caught
-            .collect::<Result<_, _>>()
-            .map(Self)
-            .map_err(|error| CliError::io("listening for signals", error))
-    }
-
-    pub(crate) async fn next(&mut self) -> i32 {
-        poll_fn(|context| {
-            for (number, signal) in &mut self.0 {
-                if signal.poll_recv(context).is_ready() {
-                    return Poll::Ready(*number);
-                }
-            }
-            Poll::Pending
-        })
-        .await
-    }
+pub(crate) fn listen_for(kinds: impl IntoIterator<Item = SignalKind>) -> Result<Signals, CliError> {
+    Signals::catch(kinds).map_err(|error| CliError::io("listening for signals", error))
 }
 
 /// Returns true if this program was started with the signal ignored, as under `nohup`.
@@ -43,7 +22,7 @@ pub(crate) fn is_ignored(number: i32) -> bool {
 /// Installs handlers for SIGINT, SIGTERM and, unless it is ignored, SIGHUP.
 pub(crate) fn signals() -> Result<Signals, CliError> {
     let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
-    Signals::catch([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
+    listen_for([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
 }
 
 /// Installs the handlers of [`signals`] at once, and returns a future that completes on the first signal.

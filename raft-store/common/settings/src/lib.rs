@@ -5,10 +5,12 @@
 
 mod controllers;
 mod near_misses;
+mod process;
 mod toml_text;
 mod values;
 
 pub use controllers::ControllerAccess;
+pub use process::{Signals, raise_open_files};
 pub use toml_text::{TomlError, parse_toml};
 pub use values::{checked, duration_ms, duration_text, lease, listen_addr, number, size_bytes, size_text};
 

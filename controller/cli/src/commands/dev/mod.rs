@@ -19,7 +19,7 @@ mod summary;
 pub(crate) use ready::await_dev_cluster;
 
 use crate::common::format::duration;
-use crate::common::interrupt::Signals;
+use crate::common::interrupt::{Signals, listen_for};
 use crate::common::{ANY_MS, CliError, Out, elapsed_ms, sibling_program};
 use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
 use clap::{Args, Subcommand};
@@ -184,8 +184,7 @@ async fn run_cluster(args: DevArgs, out: &Out) -> Result<(), CliError> {
         .mode(mode)
         .create(&plan.mount_base)
         .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
-    let mut signals =
-        Signals::catch([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
+    let mut signals = listen_for([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])?;
     // `children` holds the controllers, then the drones, then the proxy.
     let mut children = Vec::new();
     let lived = live(&plan, &programs, &dir, &mut children, &mut signals, out).await;

@@ -1,7 +1,7 @@
 use super::terminal::{self, RawMode};
 use crate::commands::connect::spawn_args::name_and_value;
 use crate::common::format::{cause, clean, key};
-use crate::common::interrupt::Signals;
+use crate::common::interrupt::{Signals, listen_for};
 use crate::common::{CliError, KeyArgs, Out};
 use crate::rollout::POLL;
 use holdfast_api::exec::{ABANDONED_AFTER, ExecExit, ExecOutput, ExecRequest};
@@ -208,8 +208,8 @@ pub(crate) async fn run(client: &Client, args: ExecArgs, out: &Out) -> Result<Ex
     request.cwd = args.cwd;
     request.env = args.env.into_iter().collect();
     request.timeout_ms = args.time_limit_ms;
-    let resizes = Signals::catch([SignalKind::window_change()])?;
-    let mut ends = Signals::catch([
+    let resizes = listen_for([SignalKind::window_change()])?;
+    let mut ends = listen_for([
         SignalKind::interrupt(),
         SignalKind::quit(),
         SignalKind::terminate(),

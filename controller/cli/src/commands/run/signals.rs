@@ -2,7 +2,7 @@
 
 use super::decisions::code_of;
 use crate::common::CliError;
-use crate::common::interrupt::{Signals, is_ignored};
+use crate::common::interrupt::{Signals, is_ignored, listen_for};
 use nix::libc;
 use signal_hook_registry::register_sigaction;
 use std::process::ExitCode;
@@ -43,7 +43,7 @@ pub(crate) fn reraise_signal(signal: i32) -> ExitCode {
 pub(crate) fn catch_forwarded() -> Result<Signals, CliError> {
     let caught = || FORWARDED.into_iter().zip(&SENDERS).filter(|(kind, _)| !is_ignored(kind.as_raw_value()));
     // Register with Tokio first, or a signal between the two registrations would be lost.
-    let signals = Signals::catch(caught().map(|(kind, _)| kind))?;
+    let signals = listen_for(caught().map(|(kind, _)| kind))?;
     for (kind, sender) in caught() {
         // SAFETY: the action only stores an integer, which is async-signal-safe.
         unsafe {
