@@ -8,6 +8,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, ApiErrorKind};
+use holdfast_joining::token_digest;
 use holdfast_raft_store::{ReadError, Store};
 use holdfast_state::access::{AccessReads, AccessTokenRecord, FIRST_ACCESS_TOKEN};
 use holdfast_state::entry::Refusal;
@@ -78,7 +79,7 @@ impl KnownTokens {
 
     /// Authenticates a request to an endpoint for `users`. The caller must check the token's role.
     pub async fn find(&self, headers: &HeaderMap, users: Users) -> Result<AccessToken, Refused> {
-        let digest = access_secrets::digest(bearer(headers)?);
+        let digest = token_digest(bearer(headers)?);
         match users {
             // Do not catch up with the leader, so that clients can still list the members during an outage.
             Users::All => {}
@@ -110,7 +111,7 @@ impl KnownTokens {
         headers: &HeaderMap,
         is_joining: bool,
     ) -> Result<MachineCaller, Refused> {
-        let digest = access_secrets::digest(bearer(headers)?);
+        let digest = token_digest(bearer(headers)?);
         self.catch_up(Duration::ZERO).await?;
         let local = self.store.local();
         let name = if is_joining {
@@ -184,7 +185,7 @@ pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(),
 
 /// Authenticates a request against `--bootstrap-token-file`, whose secret becomes the first admin token.
 pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<AccessToken, Refused> {
-    let digest = access_secrets::digest(bearer(headers)?);
+    let digest = token_digest(bearer(headers)?);
     let Some(file) = file.map(Path::to_owned) else {
         let message = "this controller has no --bootstrap-token-file, so it cannot form a cluster";
         return Err(Failure::forbidden(message).into());
@@ -195,7 +196,7 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
         // Keep the details out of the response, since the caller is not authenticated.
         Failure::internal("--bootstrap-token-file is not usable; the controller's log says why")
     })?;
-    if access_secrets::digest(&secret) != digest {
+    if token_digest(&secret) != digest {
         return Err(Refused::Unauthorized("this is not the token in --bootstrap-token-file"));
     }
     Ok(AccessToken {

@@ -8,6 +8,7 @@ use crate::secrets::access_secrets;
 use crate::settings::config::{Access, Settings};
 use crate::settings::expected::{BootstrapFlags, Members};
 use holdfast_api::FieldError;
+use holdfast_joining::token_digest;
 use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,9 +35,7 @@ pub async fn form(waiting: &Waiting, settings: &Settings) -> ! {
 
 async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) -> Result<(), String> {
     let admin_digest = match &settings.access {
-        Access::Tokens { bootstrap_file: Some(file) } => {
-            Some(access_secrets::digest(&access_secrets::read(file)?))
-        }
+        Access::Tokens { bootstrap_file: Some(file) } => Some(token_digest(&access_secrets::read(file)?)),
         Access::Tokens { bootstrap_file: None } => {
             return Err("--auth tokens needs --bootstrap-token-file".into());
         }

@@ -7,6 +7,7 @@ use clap::Parser;
 use holdfast_api::lease::parse_duration_ms;
 use holdfast_api::{FieldError, LeaseConfig};
 use holdfast_files::{DirectoryError, DirectoryUse, check_directory};
+use holdfast_joining::token_digest;
 use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 use serde_json::json;
 use std::path::PathBuf;
@@ -107,7 +108,7 @@ impl RestoreFlags {
             quarantine_ms,
             lease: self.lease,
             max_ttl_ms: self.max_ttl.map(|text| parse_duration_ms("max-ttl", &text)).transpose()?,
-            admin_digest: admin_secret.as_deref().map(access_secrets::digest),
+            admin_digest: admin_secret.as_deref().map(token_digest),
             keeps_admins: self.keep_admin_tokens,
         };
         check_directory(&options.data_dir, &[DirectoryUse::Controller])?;

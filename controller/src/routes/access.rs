@@ -7,7 +7,6 @@ use crate::http::caller::Caller;
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
-use crate::secrets::access_secrets::digest;
 use crate::secrets::ids;
 use crate::settings::config::Access;
 use axum::Json;
@@ -20,6 +19,7 @@ use holdfast_api::names::check_name;
 use holdfast_api::schemas::AccessTokenName;
 use holdfast_api::templates::TEMPLATES_PER_TOKEN_MAX;
 use holdfast_api::{AccessRole, ApiErrorKind};
+use holdfast_joining::token_digest;
 use holdfast_state::access::{AccessReads, AccessTokenRecord};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
@@ -119,7 +119,7 @@ async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAcce
         check_templates(&app, grant.role, templates)?;
     }
     let command = Command::CreateAccessToken {
-        digest: digest(&secret),
+        digest: token_digest(&secret),
         name: name.clone(),
         grant: grant.clone(),
         expires_in_ms,

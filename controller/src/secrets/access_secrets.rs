@@ -1,18 +1,12 @@
-//! Hashes the secrets of access tokens, and reads the bootstrap token.
+//! Bounds the secrets of access tokens, and reads the bootstrap token.
 
 use holdfast_api::written::read_text;
-use sha2::{Digest, Sha256};
 use std::path::Path;
 
 pub const SECRET_BYTES_MAX: usize = 256;
 /// Minimum length of a secret that an operator chooses: 32 random bytes in base64. The state stores an
 /// unsalted hash, so the secret must resist brute force.
 const CHOSEN_SECRET_LENGTH_MIN: usize = 43;
-
-/// Returns the hash of `secret`, by which the state stores its access token.
-pub fn digest(secret: &str) -> String {
-    hex::encode(Sha256::digest(secret))
-}
 
 /// Reads `--bootstrap-token-file`, which may block. Errors never show any of its content.
 pub fn read(file: &Path) -> Result<String, String> {

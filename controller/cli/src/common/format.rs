@@ -1,9 +1,9 @@
 use holdfast_api::KeyConfig;
+use holdfast_api::alarms::rfc3339;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::BackendInfo;
 use nix::sys::signal::Signal;
 use serde::Serialize;
-use std::time::{Duration, UNIX_EPOCH};
 
 /// Formats a duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`. `humantime` is not
 /// used because it prints months, which no flag accepts.
@@ -31,10 +31,8 @@ pub(crate) fn time_left(ms: i64) -> String {
 
 /// Formats a Unix time as `2026-11-24T22:56:22Z`. For a cluster time, use `Clock::time`.
 pub(crate) fn time(ms: u64) -> String {
-    /// The end of the year 9999. RFC 3339 has no later times.
-    const SECONDS_MAX: u64 = 253_402_300_799;
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(SECONDS_MAX.min(ms / 1_000)))
-        .to_string()
+    // Keep the date and time, and drop the fraction of a second.
+    format!("{:.19}Z", rfc3339(ms))
 }
 
 /// Makes untrusted text safe to print. Tables and field lists do this for their own content.

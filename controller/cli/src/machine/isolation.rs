@@ -4,7 +4,7 @@ use super::settings_files::{ISOLATE_VARIABLE, variables, with_variables};
 use super::shared::Applied;
 use crate::common::CliError;
 use holdfast_api::FieldError;
-use std::net::IpAddr;
+use holdfast_api::network::parse_range;
 
 const CHOOSE_ISOLATION: &str = "this machine's backends are not isolated, and isolation, which is this version's \
     default, would cut them off from private networks and from clients that bypass the proxies. On a controller's \
@@ -16,17 +16,7 @@ const CHOOSE_USER: &str = "this machine's backends run as root, and may fail as 
     the files under --mount-base, or keep backends as they are with HOLDFAST_BACKEND_USER=root";
 
 pub(crate) fn network(text: &str) -> Result<String, FieldError> {
-    let read = || {
-        let mut parts = text.trim().splitn(2, '/');
-        let address: IpAddr = parts.next()?.parse().ok()?;
-        let bits_max: u8 = if address.is_ipv4() { 32 } else { 128 };
-        let bits = parts.next().map_or(Ok(bits_max), str::parse).ok()?;
-        (bits <= bits_max).then(|| format!("{address}/{bits}"))
-    };
-    read().ok_or_else(|| {
-        let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
-        FieldError::new("allow-inbound", problem)
-    })
+    parse_range("allow-inbound", text).map(|(address, bits)| format!("{address}/{bits}"))
 }
 
 /// Returns the reason, if any, why a drone with `--isolate-backends` would not start on this machine.

@@ -2,26 +2,18 @@
 
 use crate::http::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
 use holdfast_api::FieldError;
+use holdfast_api::network::parse_range;
 use hyper::header::HeaderMap;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Reads an address, or a range of them in CIDR notation.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, FieldError> {
-    let read = || {
-        // Split off the prefix length by hand, since `IpNet`'s parser rejects an address without one.
-        let mut parts = text.trim().splitn(2, '/');
-        let address: IpAddr = parts.next()?.parse().ok()?;
-        let single = IpNet::from(address);
-        let prefix_bits = parts.next().map_or(Ok(single.prefix_len()), str::parse).ok()?;
-        // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.
-        let mapped_bits = single.prefix_len() - IpNet::from(address.to_canonical()).prefix_len();
-        IpNet::new(address.to_canonical(), prefix_bits.saturating_sub(mapped_bits)).ok()
-    };
-    read().ok_or_else(|| {
-        let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
-        FieldError::new("trusted-proxies", problem)
-    })
+    let (address, prefix_bits) = parse_range("trusted-proxies", text)?;
+    // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.
+    let mapped_bits = IpNet::from(address).prefix_len() - IpNet::from(address.to_canonical()).prefix_len();
+    IpNet::new(address.to_canonical(), prefix_bits.saturating_sub(mapped_bits))
+        .map_err(|error| FieldError::new("trusted-proxies", error.to_string()))
 }
 
 /// Returns the real client address and scheme, using the forwarding headers if `from` is a trusted peer.

@@ -8,14 +8,13 @@ use crate::http::args::{PathArgs, QueryArgs, Write};
 use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::responses::{Updated, scan, update};
-use crate::secrets::access_secrets::digest;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::DrainResult;
 use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, JoinTokenList, MachineList};
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::{matching, of_type};
-use holdfast_joining::JoinToken;
+use holdfast_joining::{JoinToken, token_digest};
 use holdfast_state::log::Command;
 use holdfast_state::machines::{MachineCommand, MachineReads};
 use utoipa::openapi::Type;
@@ -90,7 +89,7 @@ async fn create_token(State(app): State<App>, write: Write) -> Result<Json<Creat
         controllers_left: controllers,
         expires_in_ms,
     };
-    let digest = digest(&token.secret());
+    let digest = token_digest(&token.secret());
     propose(&app, MachineCommand::CreateJoinToken { digest, name, roles, controllers, expires_in_ms })
         .await?;
     Ok(Json(CreatedJoinToken { token: token.reveal(), info }))

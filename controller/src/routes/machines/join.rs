@@ -8,7 +8,6 @@ use crate::http::args::Write;
 use crate::http::caller::Caller;
 use crate::http::operation::{Operation, Route};
 use crate::http::responses::scan;
-use crate::secrets::access_secrets::digest;
 use axum::Json;
 use axum::extract::State;
 use futures::future::join_all;
@@ -16,7 +15,7 @@ use holdfast_api::machine::{MachineRole, ProgramToken, roles_text};
 use holdfast_api::machines::{
     ControllerAddresses, JoinCheck, JoinChecked, JoinRequest, JoinTerms, Joined, SEED_LENGTH, SharedSettings,
 };
-use holdfast_joining::{machine_token, program_token};
+use holdfast_joining::{machine_token, program_token, token_digest};
 use holdfast_state::certificates::CertificateReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::machines::{Join, MachineCommand, MachineReads};
@@ -88,12 +87,14 @@ async fn terms(State(app): State<App>, caller: Caller) -> Result<Json<JoinTerms>
 fn command(join_token: String, request: &JoinRequest, settings: &SharedSettings) -> Join {
     Join {
         join_token,
-        digest: digest(&machine_token(&request.seed)),
+        digest: token_digest(&machine_token(&request.seed)),
         name: request.name.clone(),
         address: request.address.to_string(),
         cluster: settings.cluster(),
         roles: request.roles.clone(),
-        tokens: ProgramToken::ALL.map(|kind| (kind, digest(&program_token(&request.seed, kind)))).into(),
+        tokens: ProgramToken::ALL
+            .map(|kind| (kind, token_digest(&program_token(&request.seed, kind))))
+            .into(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Egress rules: the destinations that an isolated backend may connect to.
 
+use crate::field_error::FieldError;
 use crate::schemas::{matching, words};
 use bincode::{Decode, Encode};
 use serde::de::Error;
@@ -64,6 +65,19 @@ pub fn is_public(address: IpAddr) -> bool {
         }
         IpAddr::V6(_) => first_address(address, PUBLIC_V6.1) == PUBLIC_V6.0,
     }
+}
+
+/// Parses an address, or a range in CIDR notation. Returns the address as written, and the prefix length.
+pub fn parse_range(field: &'static str, text: &str) -> Result<(IpAddr, u8), FieldError> {
+    let read = || {
+        let mut parts = text.trim().splitn(2, '/');
+        let address = parts.next()?.parse().ok()?;
+        let bits = parts.next().map_or(Ok(bit_count(address)), str::parse).ok()?;
+        (bits <= bit_count(address)).then_some((address, bits))
+    };
+    read().ok_or_else(|| {
+        FieldError::new(field, format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}"))
+    })
 }
 
 fn bit_count(address: IpAddr) -> u8 {
