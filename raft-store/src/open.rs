@@ -48,6 +48,7 @@ use crate::transport::spares::Spares;
 use crate::transport::wire::Request;
 use futures::future::{BoxFuture, join_all};
 use holdfast_tables::View;
+use holdfast_types::time::whole_ms;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ForwardToLeader, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
@@ -276,16 +277,15 @@ fn check_databases(
 
 pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
     let timing = Timing::from_ms(config.election_timeout_ms);
-    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = Config {
         cluster_name: "holdfast".into(),
         // Disable openraft's heartbeats: `crate::election` sends them, and starts elections. openraft still
         // uses the next three durations as its heartbeat timeout, vote timeout and leader lease. As a
         // backstop, it starts an election itself after the sum of the last two.
         enable_heartbeat: false,
-        heartbeat_interval: ms(timing.response()),
-        election_timeout_min: ms(timing.response()) + 1,
-        election_timeout_max: ms(timing.lease()),
+        heartbeat_interval: whole_ms(timing.response()),
+        election_timeout_min: whole_ms(timing.response()) + 1,
+        election_timeout_max: whole_ms(timing.lease()),
         max_payload_entries: 1024,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         // Keep this many entries after a snapshot. A follower that needs an older one gets the snapshot.

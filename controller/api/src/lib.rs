@@ -59,5 +59,5 @@ pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, SecretText,
     StartCause, TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, lineage,
-    machine, names, network, offer, time, written,
+    machine, names, network, offer, text, time, written,
 };

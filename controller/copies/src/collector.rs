@@ -4,7 +4,7 @@
 
 use crate::busy_keys::{BUSY_DELAY, BUSY_SAVES, BusyKeys};
 use crate::completer::Completer;
-use crate::disk::{Disk, unless_missing};
+use crate::disk::Disk;
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
 use crate::raft::{SCAN_ROWS, folder_of, key_of};
@@ -15,6 +15,7 @@ use holdfast_state::files::{CopyReads, FileReads, RequiredSave};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
+use holdfast_types::if_there;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -338,7 +339,7 @@ impl Collector {
         let path = folder_of(key).path();
         let list = move |disk: &Disk| -> io::Result<_> {
             let mut objects = Vec::new();
-            for entry in unless_missing(std::fs::read_dir(disk.root.join(path)))?.into_iter().flatten() {
+            for entry in if_there(std::fs::read_dir(disk.root.join(path)))?.into_iter().flatten() {
                 let entry = entry?;
                 let object = entry.file_name().to_str().and_then(ObjectName::parse);
                 if let Some(object) = object.filter(|object| Some(object.save) > after) {

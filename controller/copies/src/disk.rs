@@ -10,6 +10,7 @@ use holdfast_files::{
     Folder, KEYS, ObjectName, SUMMARY_END_MAX, begin_writeback, identify_manifest, list_directory,
 };
 use holdfast_types::files::SaveId;
+use holdfast_types::if_there;
 use parking_lot::Mutex;
 use rustix::fs::{Advice, AtFlags, FlockOperation, XattrFlags};
 use rustix::io::Errno;
@@ -56,10 +57,6 @@ pub(crate) struct DiskObject {
     pub bytes: Vec<u8>,
     pub size: u64,
     pub integrity: Integrity,
-}
-
-pub(crate) fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
 }
 
 fn create_directory(path: &Path) -> io::Result<()> {
@@ -222,7 +219,7 @@ impl Disk {
         incoming.sync()?;
         let target = self.root.join(path);
         let replaced = self.fingerprint(path)?;
-        if unless_missing(fs::rename(&incoming.path, &target))?.is_none() {
+        if if_there(fs::rename(&incoming.path, &target))?.is_none() {
             create_directory(target.parent().unwrap_or(&self.root))?;
             fs::rename(&incoming.path, &target)?;
         }
@@ -256,7 +253,7 @@ impl Disk {
 
     /// Verifies the whole file's checksum, and returns the bytes in `range`. A device error counts as damage.
     pub fn read(&self, path: &str, range: Range<u64>) -> io::Result<Option<DiskObject>> {
-        let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
+        let Some(file) = if_there(File::open(self.root.join(path)))? else { return Ok(None) };
         let size = file.metadata()?.len();
         let range = range.start.min(size)..range.end.min(size).max(range.start.min(size));
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
@@ -286,7 +283,7 @@ impl Disk {
 
     /// Reads only `range`, without verifying the checksum. A device error counts as a missing file.
     pub fn read_unverified(&self, path: &str, range: Range<u64>) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = unless_missing(File::open(self.root.join(path)))? else { return Ok(None) };
+        let Some(file) = if_there(File::open(self.root.join(path)))? else { return Ok(None) };
         let mut bytes = vec![0; range.end.min(file.metadata()?.len()).saturating_sub(range.start) as usize];
         match file.read_exact_at(&mut bytes, range.start) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::IO) => Ok(None),
@@ -297,7 +294,7 @@ impl Disk {
     /// Returns a file's fingerprint from its stored checksum, without reading its content.
     pub fn fingerprint(&self, path: &str) -> io::Result<Option<Fingerprint>> {
         let path = self.root.join(path);
-        let Some(file) = unless_missing(path.metadata())? else { return Ok(None) };
+        let Some(file) = if_there(path.metadata())? else { return Ok(None) };
         let mut checksum = [0; 16];
         let _ = rustix::fs::getxattr(&path, CHECKSUM_ATTRIBUTE, &mut checksum);
         Ok(Some(Fingerprint { size: file.len(), checksum: u128::from_le_bytes(checksum) as u64 }))
@@ -305,7 +302,7 @@ impl Disk {
 
     pub fn objects(&self, folder: &str) -> io::Result<Vec<ObjectName>> {
         let mut objects = Vec::new();
-        for entry in unless_missing(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
+        for entry in if_there(fs::read_dir(self.root.join(folder)))?.into_iter().flatten() {
             objects.extend(entry?.file_name().to_str().and_then(ObjectName::parse));
         }
         objects.sort_unstable();
@@ -328,12 +325,12 @@ impl Disk {
     }
 
     pub fn sizes(&self, folder: &str, names: &[String]) -> io::Result<Vec<Option<u64>>> {
-        let Some(folder) = unless_missing(File::open(self.root.join(folder)))? else {
+        let Some(folder) = if_there(File::open(self.root.join(folder)))? else {
             return Ok(vec![None; names.len()]);
         };
         let size = |name: &String| {
             let stat = rustix::fs::statat(&folder, name.as_str(), AtFlags::empty()).map_err(io::Error::from);
-            Ok(unless_missing(stat)?.map(|stat| stat.st_size.cast_unsigned()))
+            Ok(if_there(stat)?.map(|stat| stat.st_size.cast_unsigned()))
         };
         names.iter().map(size).collect()
     }
@@ -345,7 +342,7 @@ impl Disk {
     }
 
     pub fn has_key_folders(&self) -> io::Result<bool> {
-        for entry in unless_missing(fs::read_dir(self.root.join(KEYS)))?.into_iter().flatten() {
+        for entry in if_there(fs::read_dir(self.root.join(KEYS)))?.into_iter().flatten() {
             if entry?.file_type()?.is_dir() {
                 return Ok(true);
             }

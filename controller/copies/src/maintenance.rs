@@ -2,7 +2,7 @@
 //! consistent with the Raft log.
 
 use crate::completer::Completer;
-use crate::disk::{Disk, replace_file, unless_missing};
+use crate::disk::{Disk, replace_file};
 use crate::error::{ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::{CONSENT, DirectoryFacts, LastOpened, is_announced};
@@ -18,6 +18,7 @@ use holdfast_state::files::{CopyReads, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::DirectoryId;
+use holdfast_types::if_there;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -100,7 +101,7 @@ impl Drop for Maintenance<'_> {
 }
 
 fn read_marker(disk: &Disk) -> io::Result<Option<Marker>> {
-    Ok(unless_missing(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
+    Ok(if_there(std::fs::read(disk.root.join(COPY_MARKER)))?.and_then(|bytes| Marker::parse(&bytes)))
 }
 
 /// Measures a directory without a marker file, waiting until its size is stable in case `rm -r` is running.
@@ -123,7 +124,7 @@ fn open_directory(
     mut new: Marker,
 ) -> io::Result<(File, Marker)> {
     let named = |error| io::Error::other(format!("{}: {error}", last_opened.display()));
-    let last = unless_missing(std::fs::read(last_opened)).map_err(named)?;
+    let last = if_there(std::fs::read(last_opened)).map_err(named)?;
     let opening = DirectoryFacts {
         root: disk.root.clone(),
         mount_point: disk.mount_point(),

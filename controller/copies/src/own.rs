@@ -3,7 +3,7 @@
 //! Only a bounded set of threads uses the disk, so a hanging disk blocks nothing else in the controller.
 
 use crate::contents::{Contents, Fingerprint};
-use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of, unless_missing};
+use crate::disk::{Disk, DiskObject, Incoming, Space, fingerprint_of};
 use crate::error::{FULL, NO_INODES, ReplicaError, Result};
 use crate::marker::Marker;
 use crate::opening::CONSENT;
@@ -13,6 +13,7 @@ use crate::wire::{Integrity, Progress, Report, SMALL_BYTES_MAX};
 use bytes::Bytes;
 use holdfast_files::{Folder, ObjectName, identify_manifest};
 use holdfast_types::files::{DirectoryId, SaveKind};
+use holdfast_types::if_there;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
@@ -533,7 +534,7 @@ impl ReplicaDirectory {
 
     pub fn remove_file(&self, disk: &Disk, path: &str) -> io::Result<()> {
         let content = disk.fingerprint(path)?;
-        if unless_missing(std::fs::remove_file(disk.root.join(path)))?.is_some() {
+        if if_there(std::fs::remove_file(disk.root.join(path)))?.is_some() {
             self.note_change(path, content, None);
         }
         Ok(())

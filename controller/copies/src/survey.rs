@@ -8,6 +8,7 @@ use futures::future::join_all;
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
 use holdfast_state::files::{CopyReads, ReplicasRecord};
 use holdfast_types::files::{ReplicaId, Voters};
+use holdfast_types::text::count;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -230,7 +231,6 @@ impl Survey {
 }
 
 pub fn shortfall(copy: &CopyStatus) -> String {
-    let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
     match &copy.problem {
         Some(problem) => problem.clone(),
         None if copy.damaged_objects > 0 => {

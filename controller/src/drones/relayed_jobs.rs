@@ -17,6 +17,7 @@ use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_raft_store::Store;
 use holdfast_state::backends::{DroneReads, DroneRecord};
+use holdfast_types::time::whole_ms;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -260,10 +261,6 @@ pub fn serve(
 /// Returns true if a job failed only because its connection broke. The drone may still have run it.
 pub fn is_cut_off<J: DroneJob>(failure: &J::Failure) -> bool {
     [SESSION_ENDED, RELAY_FAILED].into_iter().any(|why| *failure == J::FAILED(why.to_owned()))
-}
-
-fn whole_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn failed<J: DroneJob>(why: &str) -> Option<Result<J::Done, J::Failure>> {

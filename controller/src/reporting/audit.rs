@@ -10,6 +10,7 @@
 
 use holdfast_api::message::hide_arguments;
 use holdfast_logging::clean_json;
+use holdfast_types::time::WallTime;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
@@ -19,7 +20,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 /// Capacity of the queue of unwritten lines.
 const WAITING_MAX: usize = 1024;
@@ -119,12 +120,11 @@ impl AuditLog {
     pub fn record(&self, act: &Act<'_>) {
         #[derive(Serialize)]
         struct Line<'a> {
-            time_ms: u128,
+            time_ms: WallTime,
             #[serde(flatten)]
             act: &'a Act<'a>,
         }
-        let time_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
-        let line = match serde_json::to_string(&Line { time_ms, act }) {
+        let line = match serde_json::to_string(&Line { time_ms: WallTime::now(), act }) {
             Ok(line) => clean_json(&line).into_owned(),
             Err(error) => return tracing::error!(%error, ?act, "an audit line can't be written as JSON"),
         };

@@ -2,6 +2,7 @@
 
 use holdfast_api::http::{LeaderChange, LeaderChanges};
 use holdfast_raft_store::Store;
+use holdfast_types::time::whole_ms;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,10 +29,6 @@ struct Change {
     term: u64,
     at: Instant,
     without_leader: Duration,
-}
-
-fn ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 impl LeaderHistory {
@@ -82,11 +79,11 @@ impl SeenLeaders {
         let shown = |change: &Change| LeaderChange {
             leader: change.leader,
             term: change.term,
-            age_ms: ms(now - change.at),
-            without_leader_ms: ms(change.without_leader),
+            age_ms: whole_ms(now - change.at),
+            without_leader_ms: whole_ms(change.without_leader),
         };
         LeaderChanges {
-            observed_ms: ms(now - seen.since),
+            observed_ms: whole_ms(now - seen.since),
             changes: seen.changes.iter().rev().map(shown).collect(),
             pauses: Vec::new(),
         }

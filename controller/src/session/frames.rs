@@ -1,6 +1,5 @@
 //! Reads and checks the messages of a drone.
 
-use crate::websocket::truncated;
 use holdfast_api::BackendStatus;
 use holdfast_api::code::is_code_key;
 use holdfast_api::drone::{BackendActivity, BackendsPage, EARLIER_STATES_MAX, LogLines, MessageFromDrone};
@@ -9,6 +8,7 @@ use holdfast_api::limits::{
     ACTIVITIES_MAX, BACKENDS_PER_PAGE_MAX, BODY_BYTES_MAX, LOGS_BYTES_MAX, RENEW_KEYS_MAX,
 };
 use holdfast_api::names::check_name;
+use holdfast_types::text::truncated;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.

@@ -4,6 +4,7 @@ use super::end::End;
 use axum::extract::ws::{CloseFrame, Message, WebSocket};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{FutureExt, SinkExt, StreamExt};
+use holdfast_types::text::truncated;
 use serde::Serialize;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -87,20 +88,4 @@ async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receive
 
 pub fn json_frame(message: &impl Serialize) -> Result<Message, End> {
     serde_json::to_string(message).map(Message::text).map_err(End::try_other_controller)
-}
-
-pub fn truncated(text: &str, bytes_max: usize) -> &str {
-    &text[..text.floor_char_boundary(bytes_max)]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn close_reasons_are_cut_between_characters() {
-        assert_eq!(truncated("aä", 2), "a");
-        assert_eq!(truncated("aä", 3), "aä");
-        assert_eq!(truncated("a", 9), "a");
-    }
 }

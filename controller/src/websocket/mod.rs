@@ -16,6 +16,6 @@ pub mod handshake;
 mod outbox;
 pub mod service;
 
-pub use connection::{Connection, json_frame, truncated};
+pub use connection::{Connection, json_frame};
 pub use end::End;
 pub use outbox::{BUSY_BYTES, BUSY_MESSAGES, Outbox, WAITING_MAX};

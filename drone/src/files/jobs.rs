@@ -8,7 +8,6 @@ use super::keeper::FilesKeeper;
 use super::rescue::rescue;
 use super::save_waiter::{NOT_RUNNING, SaveJob, SaveWaiter};
 use super::slot::KeySlot;
-use super::working_copies::wall_ms;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
 use holdfast_agent::files::{CodeRetention, Failure, Logged, Result, Retry, Tenant};
@@ -17,6 +16,7 @@ use holdfast_api::code::is_code_key;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, Numbered};
+use holdfast_api::time::WallTime;
 use holdfast_files::NewSave;
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -174,7 +174,7 @@ async fn history(
     head: Option<SaveId>,
 ) -> Result<Vec<Save>> {
     let Some(head) = head else { return Ok(Vec::new()) };
-    let now_ms = wall_ms().min(logged.log.wall_ms);
+    let now_ms = WallTime::now().wall_ms().min(logged.log.wall_ms);
     let mut saves = keeper
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))

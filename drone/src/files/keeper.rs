@@ -8,7 +8,7 @@ use super::running_jobs::RunningJobs;
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
-use super::working_copies::{WorkingCopies, wall_ms};
+use super::working_copies::WorkingCopies;
 use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
@@ -16,6 +16,7 @@ use holdfast_agent::files::{Failure, Logged, Result, Tenant, WorkingCopy};
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
+use holdfast_api::time::WallTime;
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
 use holdfast_types::files::{CLUSTER_STORE, Code, SaveFormat};
@@ -219,7 +220,7 @@ impl FilesKeeper {
         parent: Option<SaveId>,
     ) -> NewSave {
         let mut copy = slot.working_copy.lock();
-        let now_ms = wall_ms();
+        let now_ms = WallTime::now().wall_ms();
         let id = copy.next_save_id(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);
         let keep_ms = self.settings.keep_ms;

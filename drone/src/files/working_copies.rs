@@ -16,6 +16,7 @@ use crate::disk::small_files::{self, write_synced};
 use crate::random_id::random_id;
 use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
+use holdfast_api::time::WallTime;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
@@ -28,7 +29,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -245,7 +246,7 @@ impl WorkingCopies {
     }
 
     pub(super) fn set_aside(&self, dir: &Path, key: Option<&KeyConfig>, why: &str) -> io::Result<()> {
-        let name = format!("{}-{}", dir.file_name().unwrap_or_default().display(), wall_ms());
+        let name = format!("{}-{}", dir.file_name().unwrap_or_default().display(), WallTime::now().wall_ms());
         let path = self.place(UNSAVED)?.join(name);
         fs::rename(dir, &path)?;
         let (namespace, key) = key.map(|key| (key.namespace.as_str(), key.name.as_str())).unzip();
@@ -300,11 +301,6 @@ impl WorkingCopies {
         let free = Usage { bytes: bytes(disk.blocks_available()), files: disk.files_available() };
         Ok(DiskSpace::new(size, free, self.store == CLUSTER_STORE))
     }
-}
-
-/// Returns the Unix time in milliseconds. Unlike leases, the dates of saves follow clock corrections.
-pub(super) fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 pub(super) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {

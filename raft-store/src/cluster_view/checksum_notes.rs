@@ -1,8 +1,9 @@
 //! Marker files for checksum mismatches, which must be readable without a database or a leader.
 
-use crate::system::files::{if_there, sync_dir, write_durably};
+use crate::system::files::{sync_dir, write_durably};
 use holdfast_tables::ChecksumSplit;
 use holdfast_tables::codec::{decode, encode};
+use holdfast_types::if_there;
 use std::io;
 use std::path::Path;
 

@@ -20,7 +20,8 @@
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.
 
-use crate::system::files::{damage, if_there};
+use crate::system::files::damage;
+use holdfast_types::if_there;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;

@@ -14,9 +14,10 @@
 use crate::raft::encoding::WireVote;
 use crate::snapshot::messages::SnapshotHeader;
 use crate::system::disk_space::{check_room, free_bytes};
-use crate::system::files::{if_there, remove_dir_if_there, remove_entry, sync_dir, write_durably};
+use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir, write_durably};
 use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_tables::codec::encode;
+use holdfast_types::if_there;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

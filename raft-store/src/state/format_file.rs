@@ -3,8 +3,9 @@
 //! The file is synced before the state gets data of that level, so a program that is too old is refused
 //! before it opens a database. Its layout never changes: one line for the level, then one for the version.
 
-use crate::system::files::{if_there, io_error, write_durably};
+use crate::system::files::{io_error, write_durably};
 use holdfast_tables::codec::{PROGRAM, check_level};
+use holdfast_types::if_there;
 use std::io;
 use std::path::Path;
 

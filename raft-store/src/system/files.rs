@@ -2,6 +2,7 @@
 
 use crate::system::raft_thread::may_wait_for_disk;
 use atomic_write_file::AtomicWriteFile;
+use holdfast_types::if_there;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -14,13 +15,6 @@ pub fn io_error(error: impl Display) -> io::Error {
 /// Returns an `InvalidData` error that names a corrupt `file`.
 pub fn damage(file: &Path, what: impl Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged: {what}", file.display()))
-}
-
-pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Syncs a directory, so that names made or removed in it are durable.

@@ -3,7 +3,7 @@
 use crate::common::format::time;
 use crate::common::output::Out;
 use holdfast_api::http::ClockOffsets;
-use holdfast_api::time::ClusterTime;
+use holdfast_api::time::{ClusterTime, whole_ms};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ pub(crate) async fn cluster_now(client: &Client) -> Result<ClusterTime, ClientEr
 }
 
 pub(crate) fn elapsed_ms(since: Instant) -> u64 {
-    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+    whole_ms(since.elapsed())
 }
 
 /// Converts cluster time to wall-clock time. `Clock::default()` leaves times unchanged.

@@ -2,6 +2,7 @@ use holdfast_api::KeyConfig;
 use holdfast_api::alarms::rfc3339;
 use holdfast_api::code::CODE_NAMESPACE;
 use holdfast_api::http::BackendInfo;
+pub(crate) use holdfast_api::text::count;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
@@ -64,11 +65,6 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 
 pub(crate) fn yes_no(truth: bool) -> String {
     if truth { "yes" } else { "no" }.to_owned()
-}
-
-/// Formats a number with its noun, as in `1 key` or `2 keys`.
-pub(crate) fn count(number: u64, one: &str) -> String {
-    format!("{number} {one}{}", if number == 1 { "" } else { "s" })
 }
 
 /// Lists up to five names, as in `a, b, c, d, e and 2 more`.

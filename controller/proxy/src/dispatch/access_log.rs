@@ -7,6 +7,7 @@ use crate::http::request::is_base64url;
 use crate::metrics::Metrics;
 use crate::routing::route::Route;
 use holdfast_api::key_url::PARAMETER;
+use holdfast_types::text::truncated;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Uri};
@@ -91,7 +92,7 @@ impl Drop for Record {
             target: "holdfast_proxy::access",
             id = self.id.to_str().unwrap_or_default(),
             peer = %self.peer,
-            method = %beginning(self.method.as_str(), METHOD_BYTES_MAX),
+            method = %truncated(self.method.as_str(), METHOD_BYTES_MAX),
             path = logged_path(self.uri.path(), self.for_key),
             status = self.status.map_or(CLIENT_GONE, |status| status.as_u16()),
             backend = self.backend.as_deref().unwrap_or("-"),
@@ -102,11 +103,7 @@ impl Drop for Record {
 }
 
 fn logged_path(path: &str, is_for_key: bool) -> &str {
-    beginning(if is_for_key { key_path(path) } else { without_token(path) }, PATH_BYTES_MAX)
-}
-
-fn beginning(text: &str, bytes_max: usize) -> &str {
-    &text[..text.floor_char_boundary(bytes_max)]
+    truncated(if is_for_key { key_path(path) } else { without_token(path) }, PATH_BYTES_MAX)
 }
 
 /// Strips the first segment from `path`.

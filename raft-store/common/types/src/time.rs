@@ -11,7 +11,12 @@
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Converts `duration` to milliseconds, rounding down and saturating.
+pub fn whole_ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
 
 /// A time on the replicated log's clock, such as a backend's `status_at`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
@@ -50,7 +55,7 @@ impl ClusterTime {
 
 impl WallTime {
     pub fn now() -> Self {
-        Self(UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64))
+        Self(UNIX_EPOCH.elapsed().map_or(0, whole_ms))
     }
 
     pub fn from_ms(wall_ms: u64) -> Self {
