@@ -1,6 +1,6 @@
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{CliError, Out, if_found, progress};
+use crate::common::{CliError, Out, if_found, progress, wait_until};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
@@ -15,9 +15,9 @@ use holdfast_api::machine::{MachineRole, drone_name};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use holdfast_settings::duration_ms;
 use serde_json::json;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 /// Poll interval. It is not shorter because each poll of the drain's progress costs a log entry.
 const POLL: Duration = Duration::from_secs(1);
@@ -175,8 +175,7 @@ async fn wait_until_known(
         machines.retain(|other| other.report.is_some() && other.name != machine.name);
         Some(BTreeSet::from_iter(machines.into_iter().map(|other| other.name)))
     };
-    let until = Instant::now() + FOLLOW_TIMEOUT;
-    loop {
+    let check = async || {
         // Wait for no machine if the local controller is down, since none can learn the members from it.
         let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
         for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
@@ -185,35 +184,29 @@ async fn wait_until_known(
         if dependent.is_empty() {
             return Ok(());
         }
-        if Instant::now() >= until {
-            return Err(CliError::Failed(format!(
-                "nothing was changed: these machines report to no other controller, and would lose the \
-                 cluster: {}. Check that they reach {}, and see `journalctl -u holdfast-renew` there",
-                Vec::from_iter(dependent).join(", "),
-                others.join(", ")
-            )));
-        }
-        sleep(POLL).await;
-    }
+        Err(CliError::Failed(format!(
+            "nothing was changed: these machines report to no other controller, and would lose the \
+             cluster: {}. Check that they reach {}, and see `journalctl -u holdfast-renew` there",
+            Vec::from_iter(dependent).join(", "),
+            others.join(", ")
+        )))
+    };
+    wait_until(POLL, FOLLOW_TIMEOUT, check).await
 }
 
 /// Drains this machine's drone, and waits until it has neither backends nor unsaved files.
 async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(), CliError> {
-    let until = Instant::now().checked_add(Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT));
-    let mut request = DrainRequest { deadline_ms: Some(deadline_ms), undo: false };
-    loop {
-        let drained = if_found(client.drain_own_drone(&request).await)?;
-        let remaining = drained.and_then(|drained| drained.remaining).unwrap_or(0);
-        if remaining == 0 {
-            return Ok(());
-        }
-        if until.is_some_and(|until| Instant::now() >= until) {
-            return Err(CliError::Failed(format!(
+    // Only the first request carries the deadline.
+    let unsent_deadline_ms = Cell::new(Some(deadline_ms));
+    let check = async || {
+        let request = DrainRequest { deadline_ms: unsent_deadline_ms.take(), undo: false };
+        match if_found(client.drain_own_drone(&request).await)?.and_then(|drained| drained.remaining) {
+            None | Some(0) => Ok(()),
+            Some(remaining) => Err(CliError::Failed(format!(
                 "{} is drained, but still has {remaining} backends or keys with unsaved files; `holdfast files list` on a controller shows why",
                 drone_name(&machine.name)
-            )));
+            ))),
         }
-        request.deadline_ms = None;
-        sleep(POLL).await;
-    }
+    };
+    wait_until(POLL, Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT), check).await
 }

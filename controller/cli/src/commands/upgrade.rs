@@ -1,7 +1,7 @@
 //! `holdfast upgrade`: replaces this machine's running programs with the installed ones, one after another.
 
 use crate::common::format::clean;
-use crate::common::{CliError, Out, every, progress};
+use crate::common::{CliError, Out, adjusted, lock_request, progress, wait_until};
 use crate::machine::args::DirArgs;
 use crate::machine::isolation;
 use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
@@ -14,7 +14,6 @@ use clap::Args;
 use futures::TryStreamExt;
 use holdfast_api::health::FindingKind;
 use holdfast_api::limits::WAIT_MS_MAX;
-use holdfast_api::lock::AcquireLock;
 use holdfast_api::machine::MachineRole;
 use holdfast_api::templates::TemplateInfo;
 use holdfast_api::{ApiErrorKind, Build, defaults};
@@ -22,6 +21,7 @@ use holdfast_client::{Client, Lease};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use serde_json::json;
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 /// The lock that serializes controller upgrades, in case the command runs on all machines at once.
@@ -81,9 +81,8 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
             if service == Service::Controller && !args.force {
                 let waiting = take_turn(client, &machine);
                 turn = Some(progress::until("waiting for other machines' upgrades", waiting).await?);
-                wait_until(OTHERS_DEADLINE, async || check_controllers(client, &machine).await)
-                    .await
-                    .map_err(not_restarted)?;
+                let check = async || check_controllers(client, &machine).await;
+                wait_until(POLL, OTHERS_DEADLINE, check).await.map_err(not_restarted)?;
             }
             progress::until(service.unit(), replace(client, &layout, &machine, service, args.force)).await?;
             out.note(&format!("{} is back", service.unit()));
@@ -132,11 +131,9 @@ fn defaults_advice(old_defaults: &BTreeMap<String, Vec<String>>) -> String {
 /// Refuses a cluster below [`FORMAT_LEVEL_MIN`], which the installed programs cannot serve. Without a leader,
 /// asks the local controller at `own_url`. `force` ignores a level that is unreadable, but not a low one.
 async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool) -> Result<(), CliError> {
-    let mut options = client.options().clone();
-    if force {
-        options.deadline_ms = options.deadline_ms.min(FORCED_READ_MS_MAX);
-    }
-    let mut cluster = client.with_options(options).get_cluster().await;
+    let read_ms_max = if force { FORCED_READ_MS_MAX } else { u64::MAX };
+    let reader = adjusted(client, |it| it.deadline_ms = it.deadline_ms.min(read_ms_max));
+    let mut cluster = reader.get_cluster().await;
     if cluster.is_err()
         && let Some(url) = own_url
         && let Ok(own) = client.get_cluster_at(url).await
@@ -157,18 +154,13 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
 }
 
 /// Builds the error for a failed check that `--force` would skip.
-fn not_restarted(why: impl std::fmt::Display) -> CliError {
+fn not_restarted(why: impl Display) -> CliError {
     CliError::Failed(format!("nothing was restarted: {why}\nRepair that first, or add --force."))
 }
 
 async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError> {
-    let request = AcquireLock {
-        name: LOCK_NAME.to_owned(),
-        namespace: LOCK_NAMESPACE.to_owned(),
-        holder: machine.name.clone(),
-        wait_ms: Some(WAIT_MS_MAX),
-        ..AcquireLock::default()
-    };
+    let mut request = lock_request(LOCK_NAMESPACE, LOCK_NAME, &machine.name);
+    request.wait_ms = Some(WAIT_MS_MAX);
     (|| Lease::acquire(client, &request))
         .retry(std::iter::repeat_n(Duration::ZERO, LOCK_WAITS_MAX - 1))
         .when(|error| error.kind() == Some(ApiErrorKind::KeyHeld))
@@ -191,14 +183,14 @@ async fn replace(
     let check = async || match (service, metrics) {
         (Service::Controller, _) if !force => check_controllers(client, machine).await,
         (Service::Drone, _) if drone_start(layout) == last_start => {
-            Err("it has not started again".to_owned())
+            Err(CliError::Failed("it has not started again".to_owned()))
         }
         (Service::Drone | Service::Proxy, Some(metrics)) if !is_ready(metrics).await => {
-            Err("it is not connected to a controller".to_owned())
+            Err(CliError::Failed("it is not connected to a controller".to_owned()))
         }
         _ => Ok(()),
     };
-    wait_until(STEP_DEADLINE, check).await.map_err(|why| {
+    wait_until(POLL, STEP_DEADLINE, check).await.map_err(|why| {
         let unit = service.unit();
         CliError::Failed(format!(
             "{unit} is not back: {why}\nSee `journalctl -u {unit}`, and upgrade no other machine until it is."
@@ -207,28 +199,23 @@ async fn replace(
 }
 
 /// Checks that the cluster can spare a controller, as seen by the local one.
-async fn check_controllers(client: &Client, machine: &Machine) -> Result<(), String> {
+async fn check_controllers(client: &Client, machine: &Machine) -> Result<(), CliError> {
+    let not_yet = |why: &dyn Display| CliError::Failed(clean(&why.to_string()));
     let url = machine.url();
     if client.ready_at(&url).await != Ok(true) {
-        return Err(format!("{url} is not ready"));
+        return Err(not_yet(&format!("{url} is not ready")));
     }
-    let cluster = client.get_cluster_at(&url).await.map_err(|error| error.to_string())?;
+    let cluster = client.get_cluster_at(&url).await.map_err(|error| not_yet(&error))?;
     for member in &cluster.members {
         // Probe each member directly: just after an election, the health verdict omits missing members.
         match &member.url {
             Some(url) if client.ready_at(url).await == Ok(true) => {}
-            _ => return Err(format!("member {} at {} is not ready", member.id, member.peer_addr)),
+            _ => return Err(not_yet(&format!("member {} at {} is not ready", member.id, member.peer_addr))),
         }
     }
-    let health = client.verdict_at(&url).await.map_err(|error| error.to_string())?;
+    let health = client.verdict_at(&url).await.map_err(|error| not_yet(&error))?;
     let found = health.problems.iter().find(|it| it.known_kind().is_some_and(|kind| UNSAFE.contains(&kind)));
-    found.map_or(Ok(()), |problem| Err(problem.to_string()))
-}
-
-/// Repeats `check` until it succeeds. At the deadline, fails with its last error.
-async fn wait_until(deadline: Duration, check: impl AsyncFn() -> Result<(), String>) -> Result<(), String> {
-    let attempt = || async { check().await.map_err(|problem| clean(&problem)) };
-    attempt.retry(every(POLL, deadline)).await
+    found.map_or(Ok(()), |problem| Err(not_yet(problem)))
 }
 
 async fn level_advice(client: &Client) -> Option<String> {

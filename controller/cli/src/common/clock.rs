@@ -2,9 +2,10 @@
 
 use crate::common::format::time;
 use crate::common::output::Out;
+use crate::common::requests::adjusted;
 use holdfast_api::http::ClockOffsets;
 use holdfast_api::time::ClusterTime;
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, ClientError};
 use tokio::time::Instant;
 
 const DEADLINE_MS: u64 = 2_000;
@@ -28,9 +29,7 @@ impl Clock {
         if out.json {
             return None;
         }
-        let client =
-            client.with_options(RequestOptions { deadline_ms: DEADLINE_MS, ..client.options().clone() });
-        client.clock_offsets().await.ok().map(Self)
+        adjusted(client, |it| it.deadline_ms = DEADLINE_MS).clock_offsets().await.ok().map(Self)
     }
 
     pub(crate) fn time(&self, cluster_ms: u64) -> String {

@@ -29,6 +29,19 @@ impl Signals {
         })
         .await
     }
+
+    /// Runs `work`. If a signal comes first, drops `work` and fails with `message`.
+    pub(crate) async fn abort<T>(
+        mut self,
+        work: impl Future<Output = Result<T, CliError>>,
+        message: &str,
+    ) -> Result<T, CliError> {
+        tokio::select! {
+            biased;
+            _ = self.next() => Err(CliError::Failed(message.to_owned())),
+            done = work => done,
+        }
+    }
 }
 
 /// Returns true if this program was started with the signal ignored, as under `nohup`.
@@ -44,12 +57,4 @@ pub(crate) fn is_ignored(number: i32) -> bool {
 pub(crate) fn signals() -> Result<Signals, CliError> {
     let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
     Signals::catch([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
-}
-
-/// Installs the handlers of [`signals`] at once, and returns a future that completes on the first signal.
-pub(crate) fn catch() -> Result<impl Future<Output = ()>, CliError> {
-    let mut signals = signals()?;
-    Ok(async move {
-        signals.next().await;
-    })
 }

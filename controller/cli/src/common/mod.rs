@@ -24,4 +24,4 @@ pub(crate) use confirm::{ask_number, ask_value, confirm};
 pub(crate) use error::{CliError, MACHINE_CONFIG};
 pub(crate) use output::{Cell, Out, fields, table};
 pub(crate) use programs::sibling_program;
-pub(crate) use requests::{every, if_found, if_readable};
+pub(crate) use requests::{adjusted, every, if_found, if_readable, known_key, lock_request, wait_until};

@@ -1,8 +1,13 @@
-//! Retries requests, and handles their expected refusals.
+//! Builds and retries requests, and handles their expected refusals.
 
-use backon::Backoff;
+use super::error::CliError;
+use backon::{Backoff, Retryable};
+use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
-use holdfast_client::ClientError;
+use holdfast_api::key_settings::KnownKey;
+use holdfast_api::lock::AcquireLock;
+use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -11,6 +16,41 @@ use tokio::time::Instant;
 pub(crate) fn every(pause: Duration, timeout: Duration) -> impl Backoff {
     let began = Instant::now();
     std::iter::repeat(pause).take_while(move |_| began.elapsed() < timeout)
+}
+
+/// Repeats `check` while it returns `CliError::Failed`, and returns the last such error after `timeout`. Any
+/// other error, such as that of a request, ends the wait at once.
+pub(crate) async fn wait_until<T>(
+    pause: Duration,
+    timeout: Duration,
+    check: impl AsyncFn() -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    (|| check()).retry(every(pause, timeout)).when(|error| matches!(error, CliError::Failed(_))).await
+}
+
+/// Returns a clone of `client` whose options `change` has adjusted.
+pub(crate) fn adjusted(client: &Client, change: impl FnOnce(&mut RequestOptions)) -> Client {
+    let mut options = client.options().clone();
+    change(&mut options);
+    client.with_options(options)
+}
+
+/// Returns a request for a lock with the default ttl, which does not wait for another holder.
+pub(crate) fn lock_request(namespace: &str, name: &str, holder: &str) -> AcquireLock {
+    let [namespace, name, holder] = [namespace, name, holder].map(str::to_owned);
+    AcquireLock { name, namespace, holder, ..AcquireLock::default() }
+}
+
+/// Returns the row of one key in `keys list --all`, or `None` if the cluster knows nothing of the key.
+pub(crate) async fn known_key(
+    client: &Client,
+    name: &str,
+    namespace: &str,
+) -> Result<Option<KnownKey>, ClientError> {
+    let filter =
+        KeyFilter { namespace: Some(namespace.into()), prefix: Some(name.into()), page_rows: Some(1) };
+    // Check only the first row, since an exact name sorts before all longer names with that prefix.
+    Ok(pin!(client.list_all_keys(filter)).try_next().await?.filter(|known| known.name == name))
 }
 
 /// Maps `NotFound` to `None`.

@@ -1,12 +1,12 @@
 use super::escapes::EscapeFilter;
 use crate::common::format::{clean, duration, outcome};
 use crate::common::listing::newest_backends;
-use crate::common::{CliError, KeyArgs, Out};
+use crate::common::{CliError, KeyArgs, Out, adjusted};
 use clap::Args;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::output::{KeyOutput, TAIL_MAX};
 use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
+use holdfast_client::{BackendQuery, Client, ClientError, OutputStream};
 use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -112,8 +112,7 @@ pub(crate) async fn since(
     }
     let mut result = Ok(());
     // Use a short timeout for a drone that has failed once, or each of its backends would add a long wait.
-    let hurried =
-        client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
+    let hurried = adjusted(client, |it| it.deadline_ms = DRONE_DEADLINE_MS);
     let mut failed_drones = BTreeSet::new();
     for listed in &outputs {
         let client = if failed_drones.contains(&listed.drone) { &hurried } else { client };
@@ -172,8 +171,7 @@ async fn follow_key(
     mut tail: usize,
     out: &Out,
 ) -> Result<(), CliError> {
-    let reader =
-        client.with_options(RequestOptions { deadline_ms: DRONE_DEADLINE_MS, ..client.options().clone() });
+    let reader = adjusted(client, |it| it.deadline_ms = DRONE_DEADLINE_MS);
     let mut announced = None;
     let mut last_problem = String::new();
     loop {

@@ -3,7 +3,7 @@
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
 use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
-use crate::common::{Cell, CliError, Out, fields, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, fields, sharing, table};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
@@ -13,7 +13,7 @@ use holdfast_api::health::FindingKind::{
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_client::{Client, DroneFilter, RequestOptions};
+use holdfast_client::{Client, DroneFilter};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -219,11 +219,9 @@ async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
 }
 
 fn brief(client: &Client) -> Client {
-    let all = client.options();
-    client.with_options(RequestOptions {
-        deadline_ms: all.deadline_ms.min(LEADER_MS_MAX),
-        attempt_ms: all.attempt_ms.min(LEADER_MS_MAX),
-        ..all.clone()
+    adjusted(client, |it| {
+        it.deadline_ms = it.deadline_ms.min(LEADER_MS_MAX);
+        it.attempt_ms = it.attempt_ms.min(LEADER_MS_MAX);
     })
 }
 
@@ -233,7 +231,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
         Ok(view) => return Ok((view, None)),
         Err(error) => error,
     };
-    let one = client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    let one = adjusted(client, |it| it.attempt_ms = MEMBER_MS_MAX);
     for url in urls {
         if let Ok(view) = one.get_cluster_at(url.as_str()).await {
             return Ok((view, Some(url.to_string())));
@@ -244,8 +242,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
 
 /// Asks each member for its own state, and completes `view` with their progress, URLs and round-trip times.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
-    let client =
-        client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    let client = adjusted(client, |it| it.attempt_ms = MEMBER_MS_MAX);
     let mut asked: BTreeSet<(String, Option<u64>)> =
         view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
     // Also query the given URLs: a controller's list of member URLs can be incomplete or stale.

@@ -3,6 +3,13 @@ use crate::common::CliError;
 use holdfast_api::ControllerUrl;
 use holdfast_client::{Client, ClientError};
 
+/// Returns the leader's member id and URL.
+pub(crate) async fn find_leader(client: &Client) -> Result<(u64, String), CliError> {
+    let info = client.get_cluster().await?;
+    let leader = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.clone()?)));
+    leader.ok_or_else(|| CliError::Failed("no leader is known; try again in a few seconds".to_owned()))
+}
+
 /// Transfers leadership to member `to`, or to any other voter, and fails unless that member leads afterwards.
 /// Returns false if `to` was already the leader.
 pub(super) async fn transfer(
@@ -10,14 +17,11 @@ pub(super) async fn transfer(
     urls: &[ControllerUrl],
     to: Option<u64>,
 ) -> Result<bool, CliError> {
-    let info = client.get_cluster().await?;
-    let Some((old, url)) = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.as_ref()?))) else {
-        return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
-    };
+    let (old, url) = find_leader(client).await?;
     if to == Some(old) {
         return Ok(false);
     }
-    let mut response = client.transfer_leader_at(url, to).await;
+    let mut response = client.transfer_leader_at(&url, to).await;
     // Behind a port-forward the leader's own URL is unreachable, so look for it among the user's `urls`.
     for given in urls.iter().filter(|given| given.as_str() != url) {
         if matches!(response, Err(ClientError::Unreachable { .. }))

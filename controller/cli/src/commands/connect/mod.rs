@@ -2,14 +2,14 @@ pub(crate) mod env_file;
 pub(crate) mod spawn_args;
 
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
-use crate::common::{ANY_MS, CliError, Clock, Out, elapsed_ms, fields, json_object};
+use crate::common::{ANY_MS, CliError, Clock, Out, adjusted, elapsed_ms, fields, json_object};
 use clap::Args;
 use futures::TryStreamExt;
 use holdfast_api::http::{
     BackendStatusMessage, ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, TOKEN_TTL_MS,
 };
 use holdfast_api::{BackendStatus, KeyConfig, TerminationReason};
-use holdfast_client::{Client, RequestOptions};
+use holdfast_client::Client;
 use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
 use spawn_args::SpawnArgs;
@@ -77,8 +77,7 @@ pub(crate) struct ConnectArgs {
 
 pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result<(), CliError> {
     let request = request(&args)?;
-    let client = client
-        .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
+    let client = adjusted(client, |it| it.retry_no_drone = args.wait_for_drone);
     let mut response = client.connect_key(&request).await?;
     let asked_ms = request.spawn_config.and_then(|config| config.ttl_ms);
     if let Some((asked_ms, ttl_ms)) = asked_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got) {

@@ -2,6 +2,7 @@
 
 use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
+use crate::commands::cluster::find_leader;
 use crate::common::format::{cause, duration, key};
 use crate::common::{CliError, Out, elapsed_ms, if_found};
 use clap::Subcommand;
@@ -74,11 +75,7 @@ struct Failover<'a> {
 impl Failover<'_> {
     async fn of_leader(&mut self) -> Result<serde_json::Value, CliError> {
         let before = self.held_keys().await?;
-        let cluster = self.client.get_cluster().await?;
-        let leader = cluster.members.into_iter().find(|member| Some(member.id) == cluster.leader);
-        let url = leader
-            .and_then(|leader| leader.url)
-            .ok_or_else(|| CliError::Failed("no leader is known; try again in a few seconds".to_owned()))?;
+        let (_, url) = find_leader(&self.client).await?;
         let began = Instant::now();
         let killed = self.kill(&Victim::Controller { url: url.clone() }).await?;
         self.say(&format!("killed {}, the leader", killed.label))?;

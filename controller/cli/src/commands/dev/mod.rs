@@ -245,11 +245,7 @@ async fn live(
         took_ms: elapsed_ms(begun),
         program: std::env::args_os().next().unwrap_or_else(|| "holdfast".into()).display().to_string(),
     };
-    if out.json {
-        out.json(&summary.json())?
-    } else {
-        out.text(&summary.text())?
-    }
+    out.result(&summary.json(), &summary.text())?;
     watch(plan, &sockets, children, signals, out).await
 }
 

@@ -3,6 +3,7 @@
 use super::control::{ControlConnection, Welcome, dev_is_busy};
 use super::plan::{Plan, are_default};
 use crate::common::CliError;
+use backon::Retryable;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::DroneInfo;
@@ -35,14 +36,11 @@ pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant
 pub(super) async fn formed(client: &Client, plan: &Plan) {
     let Some(first) = plan.controllers.first() else { return };
     let init = plan.init();
-    loop {
-        match client.init_cluster_at(&first.url, &init).await {
-            Ok(_) => return,
-            Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => return,
-            Err(error) => tracing::debug!(%error, "the cluster is not formed yet"),
-        }
-        sleep(READY_POLL).await;
-    }
+    let _ = (|| client.init_cluster_at(&first.url, &init))
+        .retry(std::iter::repeat(READY_POLL))
+        .when(|error| error.kind() != Some(ApiErrorKind::AlreadyInitialised))
+        .notify(|error, _| tracing::debug!(%error, "the cluster is not formed yet"))
+        .await;
 }
 
 pub(super) async fn controller_ready(client: &Client, url: &str) {

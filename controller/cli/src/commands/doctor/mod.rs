@@ -6,7 +6,7 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, sharing, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -16,7 +16,7 @@ use holdfast_api::health::FindingKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_api::{Build, ControllerUrl};
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, ClientError};
 use holdfast_files::{DirectoryUse, check_directory};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ pub(crate) async fn run(
 
 /// Checks the controllers from this machine. Also returns whether the cluster is only a key store.
 async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bool) {
-    let brief = client.with_options(RequestOptions { attempt_ms: ANSWER_MS_MAX, ..client.options().clone() });
+    let brief = adjusted(client, |it| it.attempt_ms = ANSWER_MS_MAX);
     let asked = join_all(urls.iter().map(async |url| {
         let begun = Instant::now();
         (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())

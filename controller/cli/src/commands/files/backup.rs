@@ -7,13 +7,14 @@ use super::args::BackupArgs;
 use super::backup_target::{check_claims, refuse_store_in_use, refuse_vanished_backup, while_locked};
 use super::copying::{Failures, copy_claims, each_key};
 use super::source::{self, SourceKey, SourceStore, verified};
-use super::status;
 use super::store::{self, Access};
 use crate::commands::snapshot;
 use crate::common::format::{clean, count, duration};
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, progress};
+use holdfast_api::backend::message;
 use holdfast_api::files::{FilesInfo, Save};
+use holdfast_api::files_backups::{self, BackupEvent};
 use holdfast_api::files_record::is_temporary;
 use holdfast_api::time::WallTime;
 use holdfast_client::Client;
@@ -42,21 +43,38 @@ pub(super) async fn run(
     if let Err(error) = &target
         && args.url.starts_with("s3://")
     {
-        status::report(client, &args.url, status::BackupRun::Failed(error), out).await;
+        report_run(client, &args.url, Some(Err(error)), out).await;
     }
     let target = target?;
-    status::report(client, target.url(), status::BackupRun::Started, out).await;
+    report_run(client, target.url(), None, out).await;
     let work = Box::pin(back_up(client, access, &target, &args, out));
-    match while_locked(client, &target, work, out).await {
-        Ok(BackupSummary { keep_ms, json, text }) => {
-            let keep_ms = (keep_ms > 0).then_some(keep_ms);
-            status::report(client, target.url(), status::BackupRun::Succeeded { keep_ms }, out).await;
-            out.result(&json, &text)
+    let ended = while_locked(client, &target, work, out).await;
+    report_run(client, target.url(), Some(ended.as_ref()), out).await;
+    ended.and_then(|summary| out.result(&summary.json, &summary.text))
+}
+
+/// Tells the cluster that a run has begun, or how it has `ended`. If that fails, the backup shows as overdue.
+async fn report_run(client: &Client, url: &str, ended: Option<Result<&BackupSummary, &CliError>>, out: &Out) {
+    // Do not report a URL with a query or user info: it is invalid, and may contain a password.
+    if url.contains('?') || (url.contains('@') && !url.starts_with("file:///")) {
+        return;
+    }
+    let mut report = files_backups::BackupReport::new(url, BackupEvent::Started);
+    match ended {
+        None => {}
+        Some(Ok(summary)) => {
+            report.event = BackupEvent::Succeeded;
+            report.keep_ms = Some(summary.keep_ms).filter(|ms| *ms > 0);
         }
-        Err(error) => {
-            status::report(client, target.url(), status::BackupRun::Failed(&error), out).await;
-            Err(error)
+        Some(Err(error)) => {
+            report.event = BackupEvent::Failed;
+            report.failure = Some(message(&error.to_string()));
         }
+    }
+    if let Err(error) = client.report_backup(&report).await
+        && report.event == BackupEvent::Succeeded
+    {
+        out.note(&clean(&format!("warning: the cluster's status does not show this backup: {error}")));
     }
 }
 

@@ -4,10 +4,9 @@ use super::source::SourceStore;
 use crate::commands::run::holder;
 use crate::common::format::{clean, duration, shell_word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, interrupt};
+use crate::common::{CliError, Out, interrupt, lock_request};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesStoreInfo;
-use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease};
 use holdfast_files::{Owner, Store, claim_object};
 use nix::unistd::getpid;
@@ -86,12 +85,7 @@ pub(super) async fn check_claims(
 }
 
 async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<Lease, CliError> {
-    let mut lock = AcquireLock {
-        name: format!("files-backup:{url}"),
-        namespace: LOCK_NAMESPACE.to_owned(),
-        holder: holder(getpid()),
-        ..AcquireLock::default()
-    };
+    let mut lock = lock_request(LOCK_NAMESPACE, &format!("files-backup:{url}"), &holder(getpid()));
     loop {
         let held = match Lease::acquire(client, &lock).await {
             Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
@@ -120,14 +114,13 @@ pub(super) async fn while_locked<T>(
     out: &Out,
 ) -> Result<T, CliError> {
     let lease = acquire(client, target.url(), LOCK_WAIT_MS, out).await?;
-    let interrupted = interrupt::catch()?;
+    let signals = interrupt::signals()?;
     let done = tokio::select! {
         biased;
         _ = lease.lost() => Err(CliError::Failed(
             "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`".to_owned(),
         )),
-        () = interrupted => Err(CliError::Failed("interrupted: the next run does the rest".to_owned())),
-        done = work => done,
+        done = signals.abort(work, "interrupted: the next run does the rest") => done,
     };
     if lease.release().await.is_err() {
         out.note("the backup's lock stays held until its lease expires");

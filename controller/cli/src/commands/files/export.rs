@@ -79,13 +79,10 @@ pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), Cl
 async fn replace(files: &KeyStore, save: &Save, target: &Path) -> Result<(), CliError> {
     let doing = format!("writing {}", target.display());
     let failed = |error| CliError::io(&doing, error);
-    let interrupted = interrupt::catch()?;
+    let signals = interrupt::signals()?;
     let partial = partial_file(parent_dir(target)).map_err(failed)?;
     let file = partial.as_file().try_clone().map_err(failed)?;
-    tokio::select! {
-        written = write(files, save, file, &doing) => written?,
-        () = interrupted => return Err(CliError::Failed("interrupted: nothing was exported".to_owned())),
-    }
+    signals.abort(write(files, save, file, &doing), "interrupted: nothing was exported").await?;
     persist(partial, target).map_err(failed)
 }
 

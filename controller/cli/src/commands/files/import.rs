@@ -82,7 +82,6 @@ pub(super) async fn replace_files(
     out: &Out,
 ) -> Result<(FilesInfo, FilesCommit), CliError> {
     let named = key(&request.namespace, &request.name);
-    let interrupted = interrupt::catch()?;
     let mut lock = None;
     let import = async {
         let doing = if request.restart { "terminating the backend" } else { "locking" };
@@ -100,12 +99,9 @@ pub(super) async fn replace_files(
         let namespace = request.namespace.clone();
         let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
         let info = progress::until("committing", client.commit_files_import(&commit)).await?;
-        Ok::<(FilesInfo, FilesCommit), CliError>((info, commit))
+        Ok((info, commit))
     };
-    let imported = tokio::select! {
-        imported = import => imported,
-        () = interrupted => Err(CliError::Failed(INTERRUPTED.to_owned())),
-    };
+    let imported = interrupt::signals()?.abort(import, INTERRUPTED).await;
     if let (Err(_), Some(held)) = (&imported, &lock)
         && !matches!(timeout(RELEASE_MAX, client.release_lock(held)).await, Ok(Ok(_)))
     {

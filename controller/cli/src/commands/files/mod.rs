@@ -17,18 +17,17 @@ pub(crate) mod text;
 mod verify;
 
 use crate::common::format::{clean, duration, key, word};
-use crate::common::saves;
 use crate::common::{
     CliError, Clock, KeyArgs, Out, confirm, if_found, if_readable, interrupt, listing, progress,
 };
+use crate::common::{known_key, saves};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
-use futures::StreamExt;
+use futures::TryFutureExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
 use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
-use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
 
@@ -195,11 +194,8 @@ async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), Cl
     };
     import::wait_for_abandoned_lock(client, &change.key).await;
     let unsaved = if restart { None } else { unsaved_changes(client, &change.key).await? };
-    let interrupted = interrupt::catch()?;
-    let info = tokio::select! {
-        info = progress::until("restoring", client.restore_files(&request)) => info.map_err(explained)?,
-        () = interrupted => return Err(CliError::Failed(RESTORE_INTERRUPTED.to_owned())),
-    };
+    let restore = progress::until("restoring", client.restore_files(&request)).map_err(explained);
+    let info = interrupt::signals()?.abort(restore, RESTORE_INTERRUPTED).await?;
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from {from}"), out)
 }
@@ -233,24 +229,14 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
     }
     import::wait_for_abandoned_lock(client, &args.key).await;
     let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
-    if has_alarm(client, &args.key).await {
+    // Ignore an error, such as a token that is restricted to templates gets.
+    let known = known_key(client, &args.key.name, &args.key.namespace).await.ok().flatten();
+    if known.is_some_and(|known| known.alarm.is_some()) {
         out.note(
             "The key's alarm remains, and will start it on an empty directory. `holdfast keys delete` removes that too.",
         );
     }
     report(&info, "deleted", out)
-}
-
-/// Returns true if the key has an alarm, and false on any error, as with a template-restricted token.
-async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
-    let filter = KeyFilter {
-        namespace: Some(of.namespace.clone()),
-        prefix: Some(of.name.clone()),
-        page_rows: Some(1),
-    };
-    // Check only the first row, since an exact name sorts before all longer names with that prefix.
-    let first = pin!(client.list_all_keys(filter)).next().await;
-    matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
 }
 
 fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {

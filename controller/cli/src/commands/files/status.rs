@@ -1,8 +1,7 @@
-//! `holdfast files status`: shows the built-in store's replicas and the backups. Also reports backup runs.
+//! `holdfast files status`: shows the built-in store's replicas and the backups.
 
 use crate::common::format::{clean, count, duration, yes_no};
 use crate::common::{Cell, CliError, Out, table};
-use holdfast_api::backend::message;
 use holdfast_api::files::FilesStoreInfo;
 use holdfast_api::files_backups::{BackupEvent, BackupReport, BackupStatus};
 use holdfast_api::files_copies::{CopyStatus, FilesStatus};
@@ -17,43 +16,6 @@ const NOT_OWNED: &str = "the copies have files, but this cluster does not own th
 const FORGOTTEN: &str = "\
 the cluster has forgotten the backups to that URL, and has deleted nothing there. If the next run finds no \
 backup, it begins afresh, even on a bare mount point, so mount the storage first";
-
-pub(super) enum BackupRun<'a> {
-    Started,
-    /// The run succeeded. `keep_ms` is how long the backup target keeps the saves of earlier runs.
-    Succeeded {
-        keep_ms: Option<u64>,
-    },
-    Failed(&'a CliError),
-}
-
-/// Reports a backup run to the cluster. If reporting fails, the backup continues, but shows as overdue.
-pub(super) async fn report(client: &Client, url: &str, run: BackupRun<'_>, out: &Out) {
-    // Do not report a URL with a query or user info: it is invalid, and may contain a password.
-    if url.contains('?') || (url.contains('@') && !url.starts_with("file:///")) {
-        return;
-    }
-    let mut report = BackupReport::new(url, BackupEvent::Started);
-    match run {
-        BackupRun::Started => {}
-        BackupRun::Succeeded { keep_ms } => {
-            report.event = BackupEvent::Succeeded;
-            report.keep_ms = keep_ms;
-        }
-        BackupRun::Failed(error) => {
-            report.event = BackupEvent::Failed;
-            report.failure = Some(message(&error.to_string()));
-        }
-    }
-    if let Err(error) = client.report_backup(&report).await
-        && report.event == BackupEvent::Succeeded
-    {
-        out.note(&format!(
-            "warning: the cluster's status does not show this backup: {}",
-            clean(&error.to_string())
-        ));
-    }
-}
 
 pub(super) async fn run(client: &Client, forget_backup: Option<&str>, out: &Out) -> Result<(), CliError> {
     if let Some(url) = forget_backup {

@@ -1,10 +1,10 @@
 //! Warnings about the effects of `hosts add` on a live site.
 
 use crate::common::format::{clean, key};
-use crate::common::if_readable;
+use crate::common::{if_readable, known_key};
 use futures::TryStreamExt;
 use holdfast_api::key_settings::KeyHost;
-use holdfast_client::{Client, ClientError, KeyFilter};
+use holdfast_client::{Client, ClientError};
 use std::future::ready;
 use std::pin::pin;
 
@@ -18,15 +18,13 @@ pub(super) async fn warnings_for_add(client: &Client, wanted: &KeyHost) -> Resul
 /// Returns the existing entry for the host name, if it belongs to the same key.
 async fn present(client: &Client, wanted: &KeyHost) -> Result<Option<KeyHost>, ClientError> {
     let host = wanted.host.trim_end_matches('.').to_ascii_lowercase();
-    let namespace = Some(wanted.namespace.clone());
     // Check the key first: listing a namespace's host names is slow, and most added names are new.
-    let filter =
-        KeyFilter { namespace: namespace.clone(), prefix: Some(wanted.name.clone()), page_rows: Some(1) };
-    if let Some(first) = if_readable(pin!(client.list_all_keys(filter)).try_next().await)?
-        && first.is_none_or(|known| known.name != wanted.name || !known.hosts.contains(&host))
+    if let Some(known) = if_readable(known_key(client, &wanted.name, &wanted.namespace).await)?
+        && known.is_none_or(|known| !known.hosts.contains(&host))
     {
         return Ok(None);
     }
+    let namespace = Some(wanted.namespace.clone());
     let hosts = client.list_hosts(namespace, None).try_skip_while(|it| ready(Ok(it.host < host)));
     let first = if_readable(pin!(hosts).try_next().await)?.flatten();
     Ok(first.filter(|it| it.host == host && it.name == wanted.name))

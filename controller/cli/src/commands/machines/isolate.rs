@@ -1,5 +1,5 @@
 use super::change::{Change, POLL, SAVE_ARCHIVE, WILL_FOLLOW};
-use crate::common::{CliError, Out, sharing};
+use crate::common::{CliError, Out, sharing, wait_until};
 use crate::machine::args::DirArgs;
 use crate::machine::checks::verdict;
 use crate::machine::isolation;
@@ -10,7 +10,6 @@ use holdfast_api::machines::MachineInfo;
 use holdfast_client::Client;
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -69,22 +68,18 @@ pub(super) async fn run(client: &Client, args: IsolateArgs, out: &Out) -> Result
 
 /// Waits until every machine's drone isolates its backends, and warns of other drones that do not.
 async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> Result<(), CliError> {
-    let until = Instant::now() + REGISTER_TIMEOUT;
-    let mut drones = sharing::drones(client).await;
-    while let Some(machine) = machines.iter().find(|machine| {
-        let name = drone_name(&machine.name);
-        machine.roles.contains(&MachineRole::Drone) && drones.iter().any(|drone| drone.name == name)
-    }) {
-        if Instant::now() >= until {
-            return Err(CliError::Failed(format!(
-                "the drone of {} does not isolate backends; check that it reads its drone.env, and reload it",
-                machine.name
-            )));
-        }
-        sleep(POLL).await;
-        drones = sharing::drones(client).await;
-    }
-    if let Some(warning) = sharing::warning(&drones) {
+    let check = async || {
+        let drones = sharing::drones(client).await;
+        let shares = |machine: &&MachineInfo| {
+            let name = drone_name(&machine.name);
+            machine.roles.contains(&MachineRole::Drone) && drones.iter().any(|drone| drone.name == name)
+        };
+        let Some(MachineInfo { name, .. }) = machines.iter().find(shares) else { return Ok(drones) };
+        Err(CliError::Failed(format!(
+            "the drone of {name} does not isolate backends; check that it reads its drone.env, and reload it"
+        )))
+    };
+    if let Some(warning) = sharing::warning(&wait_until(POLL, REGISTER_TIMEOUT, check).await?) {
         out.note(&format!("warning: {warning}"));
     }
     Ok(())

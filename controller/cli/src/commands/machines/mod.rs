@@ -4,7 +4,7 @@ mod new_domain;
 
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{Cell, CliError, Out, confirm, listing};
+use crate::common::{Cell, CliError, Out, adjusted, confirm, listing};
 use crate::machine;
 use crate::machine::agent;
 use crate::machine::args::DirArgs;
@@ -127,9 +127,8 @@ fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
 
 /// Fails quickly, with advice, if the controllers have no majority.
 async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
-    let options = client.options().clone();
-    let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
-    let brief = client.with_options(RequestOptions { deadline_ms, attempt_ms: deadline_ms, ..options });
+    let ms = client.options().deadline_ms.min(ELECTION_MS_MAX);
+    let brief = adjusted(client, |it| (it.deadline_ms, it.attempt_ms) = (ms, ms));
     match brief.get_cluster().await {
         Ok(cluster) => Ok(cluster),
         Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {

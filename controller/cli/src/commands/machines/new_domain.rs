@@ -2,13 +2,12 @@
 
 use crate::common::certificates::{acme_requirements, names_of};
 use crate::common::format::clean;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, wait_until};
 use futures::TryStreamExt;
 use holdfast_api::certificates::{CertificateInfo, CertificateState};
 use holdfast_client::Client;
 use holdfast_tls::wildcard_of;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
 
 const POLL: Duration = Duration::from_secs(2);
 const ORDER_DEADLINE: Duration = Duration::from_secs(90);
@@ -24,20 +23,17 @@ pub(super) async fn wait_for_certificates(
     if is_ordering {
         out.note(&acme_requirements(&names_of(new)));
     }
-    let until = Instant::now() + ORDER_DEADLINE;
-    loop {
+    let check = async || {
         let all: Vec<CertificateInfo> = client.list_certificates(None).try_collect().await?;
         let Some(name) = first_lacking(&all, old, new) else { return Ok(()) };
-        if !is_ordering || Instant::now() >= until {
-            let reason = all.iter().find(|it| it.name == name).and_then(|it| it.reason.as_deref());
-            let reason = reason.map(|why| format!(" ({})", clean(why))).unwrap_or_default();
-            return Err(CliError::Failed(format!(
-                "URLs have not changed yet, since {name} has no certificate{reason}. Run this again once \
-                 `holdfast hosts certificate` has installed or lists one"
-            )));
-        }
-        sleep(POLL).await;
-    }
+        let reason = all.iter().find(|it| it.name == name).and_then(|it| it.reason.as_deref());
+        let reason = reason.map(|why| format!(" ({})", clean(why))).unwrap_or_default();
+        Err(CliError::Failed(format!(
+            "URLs have not changed yet, since {name} has no certificate{reason}. Run this again once \
+             `holdfast hosts certificate` has installed or lists one"
+        )))
+    };
+    wait_until(POLL, if is_ordering { ORDER_DEADLINE } else { Duration::ZERO }, check).await
 }
 
 fn first_lacking(all: &[CertificateInfo], old: &str, new: &str) -> Option<String> {

@@ -3,7 +3,6 @@
 use super::survivors::GivenUp;
 use super::this_machine::ThisMachine;
 use crate::commands::cluster::retry_until_done;
-use crate::commands::files::take_over::branch::BranchChoice;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
 use crate::common::stores::open_external;
@@ -91,13 +90,12 @@ pub(super) async fn prepare(
     if stores.iter().all(|it| it.epoch.is_none()) && take_over::has_only_built_in(client).await {
         urls.insert(CLUSTER_STORE.to_owned());
     }
-    let records = take_over::records(client).await?;
+    let records = client.list_files_and_code().await?;
     let mut filled = backup::FillReport::default();
     let mut plan = TakeOverPlan::default();
     if urls.contains(CLUSTER_STORE) {
         if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
-            let choice = BranchChoice::of_flag(here.args.yes);
-            filled = backup::fill(client, &records, from, &built_in, choice, &here.out).await?;
+            filled = backup::fill(client, &records, from, &built_in, here.args.yes, &here.out).await?;
         }
         plan = retry_until_done(|| client.prepare_files_take_over()).await?;
     }

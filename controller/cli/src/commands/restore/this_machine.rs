@@ -3,14 +3,13 @@
 use super::args::RestoreArgs;
 use super::fence::{ControllerProbe, probe};
 use crate::common::format::shell_word;
-use crate::common::{CliError, Out, confirm, every};
+use crate::common::{CliError, Out, confirm, wait_until};
 use crate::machine::checks::refused;
 use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
 use crate::machine::record::Machine;
 use crate::machine::services::{self, Service, has_systemd};
 use crate::machine::{self, archive, renew};
-use backon::Retryable;
 use holdfast_api::machine::MachineRole;
 use holdfast_client::{Client, RequestOptions};
 use std::collections::BTreeMap;
@@ -135,13 +134,11 @@ impl ThisMachine {
                 self.out.note(&format!("  sh -c {}", shell_word(&service.shell_command(&self.layout)?)));
             }
         }
-        let listens = || async {
-            match probe(self.machine.address).await {
-                ControllerProbe::Running => Ok(()),
-                _ => Err(CliError::Failed(format!("no controller listens at {}", self.machine.url()))),
-            }
+        let listens = async || match probe(self.machine.address).await {
+            ControllerProbe::Running => Ok(()),
+            _ => Err(CliError::Failed(format!("no controller listens at {}", self.machine.url()))),
         };
-        listens.retry(every(POLL, START_TIMEOUT)).await
+        wait_until(POLL, START_TIMEOUT, listens).await
     }
 }
 

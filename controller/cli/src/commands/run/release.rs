@@ -1,7 +1,8 @@
 //! Releases the key after all of the command's processes have exited.
 
+use crate::common::adjusted;
 use holdfast_api::lock::ReleaseLock;
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,11 +23,8 @@ pub(super) async fn release(client: &Client, held: &ReleaseLock) -> Result<(), S
 ///
 /// Gives up and lets the key expire if no controller responds for `--timeout`: this machine may be cut off.
 pub(super) async fn release_after_outage(client: &Client, held: &ReleaseLock) -> Result<(), String> {
-    let retrying = client.with_options(RequestOptions {
-        deadline_ms: OUTAGE_MS_MAX,
-        all_unreachable_ms: OUTAGE_MS_MAX,
-        ..client.options().clone()
-    });
+    let retrying =
+        adjusted(client, |it| (it.deadline_ms, it.all_unreachable_ms) = (OUTAGE_MS_MAX, OUTAGE_MS_MAX));
     tokio::select! {
         released = retrying.release_lock_with(held) => released.map(drop).map_err(|error| error.to_string()),
         () = until_cut_off(client) => Err(NO_RESPONSE.to_owned()),

@@ -21,12 +21,9 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let store = open_external(url)?;
     let dir = parent_dir(target);
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
-    let interrupted = interrupt::catch()?;
-    let fetched = tokio::select! {
-        fetched = newest_of_each(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out) => fetched?,
-        () = interrupted => return Err(CliError::Failed("interrupted: no backup was fetched".to_owned())),
-    };
-    let mut fetched = fetched.into_iter();
+    let fetch = newest_of_each(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out);
+    let mut fetched =
+        interrupt::signals()?.abort(fetch, "interrupted: no backup was fetched").await?.into_iter();
     let partial = fetched.next().ok_or_else(|| {
         CliError::Failed(format!(
             "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",

@@ -229,13 +229,11 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
             target.display()
         )));
     }
-    let interrupted = interrupt::catch()?;
+    let signals = interrupt::signals()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     let mut partial = partial_file(dir).map_err(failed)?;
-    let summary = tokio::select! {
-        summary = download(client, &mut partial, failed) => summary?,
-        () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
-    };
+    let summary =
+        signals.abort(download(client, &mut partial, failed), "interrupted: no backup was saved").await?;
     let name = retention::name(&summary.cluster_id, summary.made_at);
     let file = if is_rotated { dir.join(&name) } else { target.to_owned() };
     persist(partial, &file).map_err(failed)?;

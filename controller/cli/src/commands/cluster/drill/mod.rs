@@ -22,7 +22,7 @@ use super::args::DrillArgs;
 use super::status;
 use crate::commands::run::{self, signals::catch_forwarded};
 use crate::common::format::{clean, or_dash, time_left};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, lock_request};
 use evidence::Evidence;
 use held_keys::{HeldKeys, TRACKED_KEYS_MAX};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -33,7 +33,7 @@ use holdfast_client::{Client, ClientError, KeyFilter, Lease};
 use steps::Steps;
 use tokio::sync::watch;
 use verdict::{Criteria, Grade, judge};
-use workload::{DRILL_LOCK, NAMESPACE, Recorder, Workload, lock_request};
+use workload::{DRILL_LOCK, NAMESPACE, Recorder, Workload};
 
 pub(super) async fn run(
     client: &Client,
@@ -131,12 +131,8 @@ async fn list_held_keys(
     Ok((held_keys, first_index.map(KeyPosition::end_of)))
 }
 
-fn own_keys() -> KeyFilter {
-    KeyFilter { namespace: Some(NAMESPACE.to_owned()), ..KeyFilter::default() }
-}
-
 async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, CliError> {
-    match Lease::acquire(client, &lock_request(DRILL_LOCK, holder)).await {
+    match Lease::acquire(client, &lock_request(NAMESPACE, DRILL_LOCK, holder)).await {
         Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
             let other = client.get_key(DRILL_LOCK, NAMESPACE).await.map(|key| {
                 let left = time_left(key.expires_in_ms);
@@ -151,7 +147,8 @@ async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, Cl
 /// Releases the drill's locks. Lists them first, because the contenders were cancelled in mid-request.
 async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
     client.finish_withdrawals().await;
-    for key in client.list_keys_page(&own_keys(), None).await?.keys {
+    let own_keys = KeyFilter { namespace: Some(NAMESPACE.to_owned()), ..KeyFilter::default() };
+    for key in client.list_keys_page(&own_keys, None).await?.keys {
         if key.holder.as_deref() == Some(holder) {
             client
                 .release_lock(&HeldLock { name: key.name, namespace: key.namespace, token: key.token })

@@ -4,15 +4,15 @@ use super::evidence::{Evidence, Violation};
 use super::verdict::voters;
 use super::workload::{DRILL_LOCK, Recorder, STEP};
 use crate::commands::cluster::{status, transfer::transfer};
-use crate::common::CliError;
 use crate::common::format::duration;
+use crate::common::{CliError, wait_until};
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::reach::{Reach, ReachVerdict};
 use holdfast_api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::Client;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// Minimum time that each member leads, so that drones and clients switch to it.
 const LEAD_MIN: Duration = Duration::from_secs(1);
@@ -123,16 +123,14 @@ impl Steps<'_> {
 
     /// Waits until it is safe to move the leader. A member may have failed since the drill began.
     async fn wait_until_whole(&self) -> Result<(), CliError> {
-        let began = Instant::now();
-        while let Some(obstacle) = status::poll(self.client, self.urls).await?.handover_obstacles.first() {
+        let check = async || {
+            let obstacles = status::poll(self.client, self.urls).await?.handover_obstacles;
+            let Some(obstacle) = obstacles.first() else { return Ok(()) };
             let message = format!("the cluster is degraded: {obstacle}");
-            if began.elapsed() >= self.timeout() {
-                return Err(CliError::Failed(message));
-            }
-            self.recorder.note(message);
-            sleep(RETRY_PAUSE).await;
-        }
-        Ok(())
+            self.recorder.note(&message);
+            Err(CliError::Failed(message))
+        };
+        wait_until(RETRY_PAUSE, self.timeout(), check).await
     }
 
     /// Waits until the current leader has granted and renewed locks, and refused the held [`DRILL_LOCK`].

@@ -3,15 +3,15 @@
 use super::evidence::{Evidence, Violation};
 use super::held_keys::KeyTenure;
 use super::lost_machines::LostMachines;
-use crate::common::Out;
 use crate::common::format::{clean, key};
+use crate::common::{Out, adjusted, lock_request};
 use futures::StreamExt;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
-use holdfast_client::{Client, ClientError, KeyWatch, Lease, RequestOptions};
+use holdfast_client::{Client, ClientError, KeyWatch, Lease};
 use std::cell::{Ref, RefCell};
 use std::time::Duration;
 use tokio::time::sleep;
@@ -67,15 +67,6 @@ impl Recorder {
     }
 }
 
-pub(super) fn lock_request(name: &str, holder: &str) -> AcquireLock {
-    AcquireLock {
-        name: name.to_owned(),
-        namespace: NAMESPACE.to_owned(),
-        holder: holder.to_owned(),
-        ..AcquireLock::default()
-    }
-}
-
 pub(super) struct Workload<'a> {
     client: Client,
     recorder: &'a Recorder,
@@ -83,19 +74,16 @@ pub(super) struct Workload<'a> {
 
 impl<'a> Workload<'a> {
     pub(super) fn new(client: &Client, recorder: &'a Recorder) -> Self {
-        let options = RequestOptions {
-            deadline_ms: RETRY_MS,
-            all_unreachable_ms: RETRY_MS,
-            ..client.options().clone()
-        };
-        Self { client: client.with_options(options), recorder }
+        let client = adjusted(client, |it| (it.deadline_ms, it.all_unreachable_ms) = (RETRY_MS, RETRY_MS));
+        Self { client, recorder }
     }
 
     /// Runs the workload until the future is dropped. `lease` holds [`DRILL_LOCK`].
     pub(super) async fn run(self, lease: Lease, holder: &str, watch_from: Option<KeyPosition>) {
         // Use fresh key names, because the locks of a killed drill may still be held.
         let [a, b] = ["a", "b"].map(|letter| format!("{}-{letter}", lease.token()));
-        let contenders = [DRILL_LOCK, &a, &a, &b, &b].map(|name| self.contend(lock_request(name, holder)));
+        let contenders =
+            [DRILL_LOCK, &a, &a, &b, &b].map(|name| self.contend(lock_request(NAMESPACE, name, holder)));
         tokio::join!(
             self.hold(&lease),
             join_all(contenders),

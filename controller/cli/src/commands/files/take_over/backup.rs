@@ -1,7 +1,6 @@
 //! Fills the built-in store with the saves that only a backup has, so that a take-over finds them there.
 
-use super::branch::{self, BranchChoice};
-use super::is_complete;
+use super::{branch, is_complete};
 use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key, time};
@@ -40,7 +39,7 @@ pub(crate) async fn fill(
     records: &[FilesInfo],
     backup: &Store,
     built_in: &Store,
-    choice: BranchChoice,
+    yes: bool,
     out: &Out,
 ) -> Result<FillReport, CliError> {
     let url = backup.url();
@@ -54,7 +53,7 @@ pub(crate) async fn fill(
     let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
     let states = branch::states(sources, backup, out).await?;
     let sources = FilesSources { states: &states, ..sources };
-    let taken = branch::choose(sources, records, &index, choice, out)?;
+    let taken = branch::choose(sources, records, &index, yes, out)?;
     let found = progress::until("listing the backup", index.keys()).await?;
     let records: HashMap<_, _> = records.iter().map(|it| ((&*it.namespace, &*it.name), it)).collect();
     let keys = Vec::from_iter(found.iter().map(|files| {

@@ -7,19 +7,6 @@ use holdfast_api::files::FilesInfo;
 use holdfast_api::lineage::{FilesSources, KnownState, StoreClaim};
 use holdfast_files::{Backup, Store};
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BranchChoice {
-    Ask,
-    /// Without asking, follow the cluster that wrote the controllers' replicas and the restored state.
-    Own,
-}
-
-impl BranchChoice {
-    pub(crate) fn of_flag(yes: bool) -> Self {
-        if yes { Self::Own } else { Self::Ask }
-    }
-}
-
 /// Downloads the controllers' states from `backup`, if they are needed to choose whose saves to restore.
 pub(super) async fn states(
     sources: FilesSources<'_>,
@@ -35,12 +22,13 @@ pub(super) async fn states(
     Ok(files.iter().filter_map(|file| Some(check(file.path()).ok()?.known_state())).collect())
 }
 
-/// Returns the ownership claims, in the backup, of the clusters whose saves are to be used.
+/// Returns the ownership claims, in the backup, of the clusters whose saves are to be used. With `yes`, does
+/// not ask, and follows the cluster that wrote the controllers' replicas and the restored state.
 pub(super) fn choose<'a>(
     sources: FilesSources<'a>,
     records: &[FilesInfo],
     backup: &Backup,
-    choice: BranchChoice,
+    yes: bool,
     out: &Out,
 ) -> Result<&'a [StoreClaim], CliError> {
     let shared = sources.shared_claims();
@@ -67,7 +55,7 @@ pub(super) fn choose<'a>(
         "Another branch, such as a rehearsal, has written to the backup of the files:\n{}",
         table(rows)
     ));
-    if choice == BranchChoice::Ask && ask_number("Whose files do the keys get?", 2, out)? == 1 {
+    if !yes && ask_number("Whose files do the keys get?", 2, out)? == 1 {
         return Ok(sources.backup);
     }
     out.note(

@@ -1,6 +1,6 @@
 //! Cleans up restored checkpoints whose saves the store has lost or garbage-collected since the backup.
 
-use super::{is_complete, records};
+use super::is_complete;
 use crate::common::format::{clean, key};
 use crate::common::{CliError, Out, if_found};
 use holdfast_api::code::is_code_key;
@@ -12,7 +12,7 @@ use holdfast_files::{KeyStore, Store};
 
 /// Removes the checkpoints whose saves are incomplete, so that no history or backup refers to them.
 pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Result<(), CliError> {
-    let mut records = records(client).await?;
+    let mut records = client.list_files_and_code().await?;
     records.retain(|record| record.store == store.url() && !record.checkpoints.is_empty());
     for record in records {
         let files = store.key(&record.namespace, &record.name);

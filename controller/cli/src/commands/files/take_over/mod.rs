@@ -1,7 +1,7 @@
 //! `holdfast files take-over`, which can first fill the built-in store from a backup.
 
 pub(crate) mod backup;
-pub(crate) mod branch;
+mod branch;
 pub(crate) mod checkpoints;
 pub(crate) mod losses;
 
@@ -11,8 +11,7 @@ use crate::commands::cluster::retry_until_done;
 use crate::common::format::clean;
 use crate::common::stores::open_external;
 use crate::common::{CliError, Out, confirm};
-use branch::BranchChoice;
-use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
+use holdfast_api::files::{FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
 use holdfast_files::{FilesError, KeyStore, Store};
@@ -53,9 +52,8 @@ pub(super) async fn run(
     if let Some(from) = &backup {
         refuse_if_owned(client, from).await?;
         let built_in = store::open(CLUSTER_STORE, access)?;
-        let choice = BranchChoice::of_flag(yes);
         let backup::FillReport { damaged, mixed } =
-            backup::fill(client, &records(client).await?, from, &built_in, choice, out).await?;
+            backup::fill(client, &client.list_files_and_code().await?, from, &built_in, yes, out).await?;
         mixed.iter().for_each(|text| out.note(text));
         damaged.iter().for_each(|key| out.note(&key.text));
         if damaged.iter().any(|key| !key.has_earlier_save) {
@@ -140,7 +138,7 @@ async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError
 /// Prints the keys that the take-over would roll back to an earlier save.
 async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
     let plan = retry_until_done(|| client.prepare_files_take_over()).await?;
-    if let Some(text) = losses::text(&plan, &records(client).await?) {
+    if let Some(text) = losses::text(&plan, &client.list_files_and_code().await?) {
         out.note(&text);
         if !has_backup {
             out.note(
@@ -150,10 +148,6 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
         }
     }
     Ok(())
-}
-
-pub(crate) async fn records(client: &Client) -> Result<Vec<FilesInfo>, CliError> {
-    Ok(client.list_files_and_code().await?)
 }
 
 /// Returns true if the store has every object of the save `id`.

@@ -7,7 +7,7 @@ use crate::common::format::{clean, count};
 use crate::common::{CliError, progress};
 use crate::machine::layout::DRONE_ENV;
 use crate::machine::settings_files::variables;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{Save, SaveKind};
 use holdfast_api::files_record::{CLUSTER_STORE, is_temporary};
@@ -147,13 +147,8 @@ async fn read_keys(
 ) -> Result<Vec<RehearsedKey>, FilesError> {
     let bar = progress::keys("reading", keys.len() as u64);
     let reads = keys.iter().map(|(key, saves)| read_key(store, backup, key, saves));
-    let mut reads = stream::iter(reads).buffer_unordered(KEYS_AT_ONCE);
-    let mut read = Vec::new();
-    while let Some(found) = reads.next().await {
-        read.push(judge(found?, last_run_ms));
-        bar.inc(1);
-    }
-    Ok(read)
+    let found = stream::iter(reads).buffer_unordered(KEYS_AT_ONCE).inspect_ok(|_| bar.inc(1));
+    found.map_ok(|found| judge(found, last_run_ms)).try_collect().await
 }
 
 fn nothing_found((namespace, name): &(String, String), recorded: &RecordedSaves) -> KeyFindings {
