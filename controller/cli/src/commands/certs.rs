@@ -1,6 +1,6 @@
 //! `holdfast certs`: issues controller certificates from a private CA, whose key stays in the directory.
 
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed};
 use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::FieldError;
@@ -58,9 +58,7 @@ impl Files {
 
 pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
     let CertsArgs { dir, hosts } = args;
-    let made = |error: holdfast_tls::authority::Error| {
-        CliError::Failed(format!("no certificate was created: {error}"))
-    };
+    let made = |error: holdfast_tls::authority::Error| failed!("no certificate was created: {error}");
     let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
     // Check for existing files before writing anything.
     for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {
@@ -121,10 +119,10 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
 }
 
 fn exists(path: &Path) -> CliError {
-    CliError::Failed(format!(
+    failed!(
         "{} already exists and will not be overwritten: remove it, or choose another --dir",
         path.display()
-    ))
+    )
 }
 
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {

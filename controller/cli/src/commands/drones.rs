@@ -1,7 +1,7 @@
 use crate::common::format::{clean, count, duration};
 use crate::common::listing::{self, Limit};
 use crate::common::sharing::SILENT_MS;
-use crate::common::{ANY_MS, Cell, CliError, Out, confirm, progress};
+use crate::common::{ANY_MS, Cell, CliError, Out, confirm, failed, progress, usage};
 use clap::{Args, Subcommand};
 use futures::TryStreamExt;
 use holdfast_api::http::{DrainRequest, DroneInfo, LostRequest};
@@ -199,9 +199,7 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
                     0 => "see `holdfast files list`",
                     _ => "terminate its backends with --deadline",
                 };
-                return Err(CliError::Failed(format!(
-                    "{name} still has {left}; wait longer with --wait-timeout, or {or}"
-                )));
+                return Err(failed!("{name} still has {left}; wait longer with --wait-timeout, or {or}"));
             }
             tokio::time::sleep(POLL).await;
         }
@@ -240,9 +238,7 @@ async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<Dr
     let clusters: Vec<&str> = found.iter().map(|drone| drone.cluster.as_str()).collect();
     if clusters.len() > 1 {
         let clusters = clusters.join(", ");
-        return Err(CliError::Usage(format!(
-            "several clusters have a drone {name}; choose one with --cluster: {clusters}"
-        )));
+        return Err(usage!("several clusters have a drone {name}; choose one with --cluster: {clusters}"));
     }
     let unknown = format!("there is no drone {name}; `holdfast drones list` shows them");
     found.into_iter().next().ok_or(CliError::Failed(unknown))

@@ -2,7 +2,7 @@
 
 use crate::commands::cluster::retry_until_done;
 use crate::common::certificates::acme_request;
-use crate::common::{CliError, Out, every, if_found};
+use crate::common::{CliError, Out, every, if_found, usage};
 use crate::machine;
 use crate::machine::args::{MachineArgs, domain};
 use crate::machine::checks::{self, refused, verdict};
@@ -92,15 +92,14 @@ pub(crate) struct InitArgs {
 pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> Result<(), CliError> {
     let roles = &args.machine.roles;
     if args.domain.is_none() && (roles.is_empty() || roles.iter().any(|it| *it != MachineRole::Controller)) {
-        return Err(CliError::Usage(
+        return Err(usage!(
             "--domain is required for the URLs of backends. For locks and watches alone, pass --roles \
              controller instead"
-                .to_owned(),
         ));
     }
     let acme = acme_request(args.acme.as_deref(), args.acme_directory.as_deref())?;
     if acme.is_some() && args.domain.is_none() {
-        return Err(CliError::Usage("acme needs --domain".to_owned()));
+        return Err(usage!("acme needs --domain"));
     }
     let layout = Layout::new(&args.machine.place)?;
     let _lock = layout.lock()?;
@@ -160,9 +159,9 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
         args.lease.unwrap_or_default().check_max_ttl("max-ttl", ms)?;
     }
     if args.files_backup.is_some() && !is_cluster_store(&args.files_store) {
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "files-backup is for the files of {CLUSTER_STORE}, and cannot be combined with another --files-store"
-        )));
+        ));
     }
     let given = &args.machine;
     let roles = (!given.roles.is_empty()).then(|| given.roles.iter().copied().collect());
@@ -174,9 +173,7 @@ fn decide(layout: &Layout, args: &InitArgs) -> Result<(JoinRequest, bool), CliEr
             roles: roles.unwrap_or(MachineRole::ALL.into()),
         };
         if !request.roles.contains(&MachineRole::Controller) {
-            return Err(CliError::Usage(
-                "roles must include controller: this machine is the cluster's first".to_owned(),
-            ));
+            return Err(usage!("roles must include controller: this machine is the cluster's first"));
         }
         return Ok((request, false));
     };

@@ -2,7 +2,7 @@
 
 use crate::commands::cluster;
 use crate::common::format::clean;
-use crate::common::{CliError, Out, every, progress};
+use crate::common::{CliError, Out, every, failed, progress};
 use crate::machine;
 use crate::machine::args::MachineArgs;
 use crate::machine::checks::{self, refused, verdict};
@@ -163,10 +163,10 @@ async fn with_own_store(
     let access =
         StoreAccess { variables: shared.store_variables.clone(), ca: shared.store_ca.clone() }.at(own);
     access.try_store(url, StoreProbe::List).await.map_err(|why| {
-        CliError::Failed(format!(
+        failed!(
             "the store {url} cannot be used from this machine: {why}\nIf this machine reaches it in another way, set AWS_ENDPOINT or \
              SSL_CERT_FILE."
-        ))
+        )
     })?;
     Ok(SharedSettings { store_variables: access.variables, store_ca: access.ca, ..shared.clone() })
 }
@@ -176,7 +176,7 @@ fn is_final(error: &ClientError) -> bool {
 }
 
 fn unchanged(error: ClientError) -> CliError {
-    CliError::Failed(format!("nothing was changed: {}", machine::plain(error.into())))
+    failed!("nothing was changed: {}", machine::plain(error.into()))
 }
 
 /// Returns the roles that the token allows. If it has used up its controller admissions, returns a single

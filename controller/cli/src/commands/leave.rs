@@ -1,6 +1,6 @@
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{CliError, Out, if_found, progress, wait_until};
+use crate::common::{CliError, Out, failed, if_found, progress, wait_until};
 use crate::machine;
 use crate::machine::args::DirArgs;
 use crate::machine::install::tolerance;
@@ -89,10 +89,10 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
 /// Suggests `--force` after a failed request, but not after a refusal, where it could cause an outage.
 fn with_next_step(error: CliError) -> CliError {
     match error {
-        CliError::Client(_) => CliError::Failed(format!(
+        CliError::Client(_) => failed!(
             "{}\nRun this again, or with --force to stop this machine without telling the cluster.",
             machine::plain(error)
-        )),
+        ),
         error => error,
     }
 }
@@ -114,9 +114,8 @@ async fn leave_cluster(
     };
     others.retain(|url| !machine.has(MachineRole::Controller) || *url != machine.url());
     if others.is_empty() {
-        return Err(CliError::Failed(
+        return Err(failed!(
             "nothing was changed: this machine has the cluster's last controller. --force ends the cluster"
-                .to_owned(),
         ));
     }
     // Use the other controllers: the local one stops when it is removed, and could not respond.
@@ -136,7 +135,7 @@ async fn leave_cluster(
                 drone_name(&machine.name)
             );
             let drained = if machine.has(MachineRole::Drone) { drained.as_str() } else { "" };
-            Err(CliError::Failed(format!("{}{drained}", machine::plain(error.into()))))
+            Err(failed!("{}{drained}", machine::plain(error.into())))
         }
         _ => Ok(Some(others.len())),
     }
@@ -151,11 +150,11 @@ async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliErr
     if 2 * down.len() < others.len() {
         return Ok(());
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "nothing was changed: the cluster would stop without this machine, because {} is not ready. Start that, or if its \
          machine is dead, run `holdfast machines remove NAME` first",
         down.join(", ")
-    )))
+    ))
 }
 
 /// Waits until every machine also reports to another controller, so that none loses the cluster.
@@ -184,12 +183,12 @@ async fn wait_until_known(
         if dependent.is_empty() {
             return Ok(());
         }
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "nothing was changed: these machines report to no other controller, and would lose the \
              cluster: {}. Check that they reach {}, and see `journalctl -u holdfast-renew` there",
             Vec::from_iter(dependent).join(", "),
             others.join(", ")
-        )))
+        ))
     };
     wait_until(POLL, FOLLOW_TIMEOUT, check).await
 }
@@ -202,10 +201,10 @@ async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(
         let request = DrainRequest { deadline_ms: unsent_deadline_ms.take(), undo: false };
         match if_found(client.drain_own_drone(&request).await)?.and_then(|drained| drained.remaining) {
             None | Some(0) => Ok(()),
-            Some(remaining) => Err(CliError::Failed(format!(
+            Some(remaining) => Err(failed!(
                 "{} is drained, but still has {remaining} backends or keys with unsaved files; `holdfast files list` on a controller shows why",
                 drone_name(&machine.name)
-            ))),
+            )),
         }
     };
     wait_until(POLL, Duration::from_millis(deadline_ms).saturating_add(DRAIN_TIMEOUT), check).await

@@ -4,7 +4,7 @@ use crate::commands::run;
 use crate::commands::run::signals::{catch_forwarded, reraise_signal};
 use crate::commands::run::wait::KeyWaitArgs;
 use crate::common::format::{clean, duration, key};
-use crate::common::{CliError, KeyArgs, Out};
+use crate::common::{CliError, KeyArgs, Out, failed};
 use clap::{Args, Subcommand};
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_client::{Client, ClientError};
@@ -97,9 +97,7 @@ async fn acquire(
     if let Err(error) = out.result(&lease, &lease.token.to_string()) {
         let AcquireLock { name, namespace, .. } = request;
         client.release_lock(&HeldLock { name, namespace, token: lease.token }).await?;
-        return Err(CliError::Failed(format!(
-            "the key was released, because its token could not be printed: {error}"
-        )));
+        return Err(failed!("the key was released, because its token could not be printed: {error}"));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -107,17 +105,17 @@ async fn acquire(
 /// Fails if the token belongs to a backend, or to a program that would keep working after the release.
 async fn refuse_managed(client: &Client, held: &HeldLock) -> Result<(), CliError> {
     match client.get_key(&held.name, &held.namespace).await {
-        Ok(info) if info.holder.is_none() && info.token == held.token => Err(CliError::Failed(format!(
+        Ok(info) if info.holder.is_none() && info.token == held.token => Err(failed!(
             "{} is held by the backend {}. End it with `holdfast keys stop`",
             key(&held.namespace, &held.name),
             info.backend,
-        ))),
-        Ok(info) if info.managed && info.token == held.token => Err(CliError::Failed(format!(
+        )),
+        Ok(info) if info.managed && info.token == held.token => Err(failed!(
             "{} is held by {}, a program that would keep working beside the next holder. End it with `holdfast keys stop`, \
              or give --force if you know that it is dead",
             key(&held.namespace, &held.name),
             clean(&info.holder.unwrap_or_default()),
-        ))),
+        )),
         // Allow the release if the key is free, or if a gateway forbids this script to read keys.
         Ok(_) | Err(ClientError::Refused(_, 401..=405)) => Ok(()),
         Err(ClientError::BadResponse { detail, .. })
@@ -149,7 +147,7 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
             }
             match client.release_lock(&held).await? {
                 true => out.result(&json!({ "updated": true }), &format!("{text} is free")),
-                false => Err(CliError::Failed(format!("{text} is no longer held with this token"))),
+                false => Err(failed!("{text} is no longer held with this token")),
             }
         }
     }?;

@@ -1,7 +1,7 @@
 //! `holdfast upgrade`: replaces this machine's running programs with the installed ones, one after another.
 
 use crate::common::format::clean;
-use crate::common::{CliError, Out, adjusted, lock_request, progress, wait_until};
+use crate::common::{CliError, Out, adjusted, failed, lock_request, progress, wait_until};
 use crate::machine::args::DirArgs;
 use crate::machine::isolation;
 use crate::machine::layout::{DRONE_ENV, Layout, PROXY_ENV};
@@ -61,7 +61,7 @@ pub(crate) async fn run(client: &Client, args: UpgradeArgs, out: &Out) -> Result
     let machine = Machine::read_existing(&layout)?;
     if !has_systemd(&layout) {
         let advice = "restart the controller, send the drone SIGHUP, and restart the proxy and `holdfast machines renew`";
-        return Err(CliError::Failed(format!("this machine does not run systemd; {advice}")));
+        return Err(failed!("this machine does not run systemd; {advice}"));
     }
     let own_url = machine.has(MachineRole::Controller).then(|| machine.url());
     check_format_level(client, own_url.as_deref(), args.force).await?;
@@ -143,11 +143,11 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
         cluster = Ok(own);
     }
     match cluster.map(|cluster| cluster.format_level) {
-        Ok(level @ ..FORMAT_LEVEL_MIN) => Err(CliError::Failed(format!(
+        Ok(level @ ..FORMAT_LEVEL_MIN) => Err(failed!(
             "nothing was restarted: the cluster is at format level {level}, and this version needs level \
              {FORMAT_LEVEL_MIN}.\nUpgrade all programs to 0.7 first, and run `holdfast cluster format-level \
              {FORMAT_LEVEL_MIN}`."
-        ))),
+        )),
         Err(error) if !force => Err(not_restarted(format!("the format level cannot be read: {error}"))),
         _ => Ok(()),
     }
@@ -155,7 +155,7 @@ async fn check_format_level(client: &Client, own_url: Option<&str>, force: bool)
 
 /// Builds the error for a failed check that `--force` would skip.
 fn not_restarted(why: impl Display) -> CliError {
-    CliError::Failed(format!("nothing was restarted: {why}\nRepair that first, or add --force."))
+    failed!("nothing was restarted: {why}\nRepair that first, or add --force.")
 }
 
 async fn take_turn(client: &Client, machine: &Machine) -> Result<Lease, CliError> {
@@ -182,19 +182,17 @@ async fn replace(
     let metrics = address_in(layout, machine, settings, "HOLDFAST_METRICS_LISTEN")?;
     let check = async || match (service, metrics) {
         (Service::Controller, _) if !force => check_controllers(client, machine).await,
-        (Service::Drone, _) if drone_start(layout) == last_start => {
-            Err(CliError::Failed("it has not started again".to_owned()))
-        }
+        (Service::Drone, _) if drone_start(layout) == last_start => Err(failed!("it has not started again")),
         (Service::Drone | Service::Proxy, Some(metrics)) if !is_ready(metrics).await => {
-            Err(CliError::Failed("it is not connected to a controller".to_owned()))
+            Err(failed!("it is not connected to a controller"))
         }
         _ => Ok(()),
     };
     wait_until(POLL, STEP_DEADLINE, check).await.map_err(|why| {
         let unit = service.unit();
-        CliError::Failed(format!(
+        failed!(
             "{unit} is not back: {why}\nSee `journalctl -u {unit}`, and upgrade no other machine until it is."
-        ))
+        )
     })
 }
 

@@ -29,6 +29,18 @@ pub(crate) enum CliError {
     Io { doing: String, error: std::io::Error },
 }
 
+/// Formats a [`CliError::Failed`].
+macro_rules! failed {
+    ($($message:tt)+) => { $crate::common::CliError::Failed(format!($($message)+)) };
+}
+
+/// Formats a [`CliError::Usage`].
+macro_rules! usage {
+    ($($message:tt)+) => { $crate::common::CliError::Usage(format!($($message)+)) };
+}
+
+pub(crate) use {failed, usage};
+
 impl CliError {
     /// Wraps an IO error. `doing` names the action, such as "writing FILE".
     pub(crate) fn io(doing: impl Into<String>, error: std::io::Error) -> Self {

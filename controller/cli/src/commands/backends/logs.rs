@@ -1,7 +1,7 @@
 use super::escapes::EscapeFilter;
 use crate::common::format::{clean, duration, outcome};
 use crate::common::listing::newest_backends;
-use crate::common::{CliError, KeyArgs, Out, adjusted};
+use crate::common::{CliError, KeyArgs, Out, adjusted, failed};
 use clap::Args;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::output::{KeyOutput, TAIL_MAX};
@@ -39,10 +39,10 @@ pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<()
         && let Ok(status) = client.key_status(&args.id, "").await
         && status.backends.first().is_some_and(|last| last.id != args.id)
     {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "{} is a key, and this command takes the id of a backend. Use `holdfast keys logs`",
             clean(&args.id)
-        )));
+        ));
     }
     print(output, out).await
 }
@@ -108,7 +108,7 @@ pub(crate) async fn since(
     let mut outputs = list_outputs(client, of, out).await?;
     outputs.retain(|listed| listed.ended_ago_ms.is_none_or(|ms| ms <= since_ms));
     if outputs.is_empty() {
-        return Err(CliError::Failed(format!("found no output of {of} within {}", duration(since_ms))));
+        return Err(failed!("found no output of {of} within {}", duration(since_ms)));
     }
     let mut result = Ok(());
     // Use a short timeout for a drone that has failed once, or each of its backends would add a long wait.
@@ -122,7 +122,7 @@ pub(crate) async fn since(
             Err(error) => {
                 out.note(&clean(&format!("[holdfast: {error}]")));
                 failed_drones.insert(&listed.drone);
-                result = Err(CliError::Failed("the output is incomplete".to_owned()));
+                result = Err(failed!("the output is incomplete"));
             }
         }
     }

@@ -9,7 +9,7 @@ pub(crate) use waiting::{retry_if_changing, retry_until_done};
 
 use crate::commands::dev::await_dev_cluster;
 use crate::common::format::{duration, or_dash};
-use crate::common::{Cell, CliError, Out, progress, table};
+use crate::common::{Cell, CliError, Out, failed, progress, table, usage};
 use args::ClusterCommand;
 use holdfast_api::ControllerUrl;
 use holdfast_api::health::TWO_VOTERS;
@@ -122,11 +122,11 @@ async fn init(
                 let id = &formed.cluster_id;
                 // Wait for the first election: until then, only the controller at `url` has the members.
                 if !elects_first_leader(client, url).await {
-                    return Err(CliError::Failed(format!(
+                    return Err(failed!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
                          Keep their data: `holdfast cluster status` shows what is missing, and `holdfast \
                          cluster ready` waits longer"
-                    )));
+                    ));
                 }
                 if formed.members.len() == 2 {
                     out.note(TWO_VOTERS);
@@ -137,8 +137,7 @@ async fn init(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(unreachable
-        .map_or_else(|| CliError::Usage("--controller must name a controller".to_owned()), Into::into))
+    Err(unreachable.map_or_else(|| usage!("--controller must name a controller"), Into::into))
 }
 
 async fn elects_first_leader(client: &Client, url: &ControllerUrl) -> bool {
@@ -177,7 +176,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
             result => result?,
         };
         if !is_ready {
-            return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
+            return Err(failed!("{url} is not ready; `holdfast cluster status` shows why"));
         }
         // Stop after a `holdfast dev` cluster's last controller: it may have fewer than `urls` lists.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
@@ -240,10 +239,10 @@ pub(crate) async fn wait_for_vote(
             return Ok(());
         }
         if Instant::now() >= until {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "member {id} is added, but does not vote yet; `holdfast cluster status` shows why. Repeat this \
                  command to wait longer"
-            )));
+            ));
         }
         bar.set_length(info.members.iter().filter_map(|member| member.last_log).max().unwrap_or(1));
         bar.set_position(member.and_then(|member| member.last_log).unwrap_or(0));

@@ -3,7 +3,7 @@
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
 use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
-use crate::common::{Cell, CliError, Out, adjusted, fields, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, failed, fields, sharing, table, usage};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
@@ -69,13 +69,11 @@ pub(crate) async fn run(
         out.result(&status, &shown(&status))?;
         return match status.problems.len() as u64 {
             0 => Ok(()),
-            found => Err(CliError::Failed(format!("the cluster has {}", count(found, "problem")))),
+            found => Err(failed!("the cluster has {}", count(found, "problem"))),
         };
     }
     if out.json {
-        return Err(CliError::Usage(
-            "--watch cannot be used with --json: repeat the command instead".to_owned(),
-        ));
+        return Err(usage!("--watch cannot be used with --json: repeat the command instead"));
     }
     let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
     loop {

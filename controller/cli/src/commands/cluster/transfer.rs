@@ -1,5 +1,5 @@
 use super::status::leader_of;
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use holdfast_api::ControllerUrl;
 use holdfast_client::{Client, ClientError};
 
@@ -7,7 +7,7 @@ use holdfast_client::{Client, ClientError};
 pub(crate) async fn find_leader(client: &Client) -> Result<(u64, String), CliError> {
     let info = client.get_cluster().await?;
     let leader = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.clone()?)));
-    leader.ok_or_else(|| CliError::Failed("no leader is known; try again in a few seconds".to_owned()))
+    leader.ok_or_else(|| failed!("no leader is known; try again in a few seconds"))
 }
 
 /// Transfers leadership to member `to`, or to any other voter, and fails unless that member leads afterwards.
@@ -34,7 +34,7 @@ pub(super) async fn transfer(
     response?;
     // Check who leads: the response only says that the leader stepped down, and any voter may have won.
     match failure(old, to, client.get_cluster().await?.leader) {
-        Some(why) => Err(CliError::Failed(format!("{why}; see `holdfast cluster status`"))),
+        Some(why) => Err(failed!("{why}; see `holdfast cluster status`")),
         None => Ok(true),
     }
 }

@@ -2,7 +2,7 @@ pub(crate) mod env_file;
 pub(crate) mod spawn_args;
 
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
-use crate::common::{ANY_MS, CliError, Clock, Out, adjusted, elapsed_ms, fields, json_object};
+use crate::common::{ANY_MS, CliError, Clock, Out, adjusted, elapsed_ms, failed, fields, json_object, usage};
 use clap::Args;
 use futures::TryStreamExt;
 use holdfast_api::http::{
@@ -106,9 +106,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     // Generate a name here, since the controllers do so only for a key without namespace and tag.
     let key = args.key.clone().or_else(|| needs_name.then(|| format!("lk-{:032x}", rand::random::<u128>())));
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
-        return Err(CliError::Usage(
-            "--key-url needs a --template, from which the URL starts the key".to_owned(),
-        ));
+        return Err(usage!("--key-url needs a --template, from which the URL starts the key"));
     }
     if spawn_config.is_none() && args.template.is_none() {
         if args.key.is_none() {
@@ -116,7 +114,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
             return Err(CliError::Usage(problem.to_owned()));
         }
         if !args.pool.is_empty() {
-            return Err(CliError::Usage("--pool needs an --image or -- COMMAND to start".to_owned()));
+            return Err(usage!("--pool needs an --image or -- COMMAND to start"));
         }
     }
     let mut request = ConnectRequest::default().with_auth(args.auth.clone().unwrap_or_default());
@@ -167,13 +165,13 @@ async fn wait(
     response.address = None;
     match timeout(Duration::from_millis(limit_ms), follow(client, response, out)).await {
         Ok(end) => end,
-        Err(_) => Err(CliError::Failed(format!(
+        Err(_) => Err(failed!(
             "{0} is not ready after {1}; it is {2}. It must listen on $HOST:$PORT; see `holdfast backends \
              logs {0}`, or wait longer with --wait-timeout",
             response.backend_id,
             duration(limit_ms),
             response.status
-        ))),
+        )),
     }
 }
 
@@ -205,10 +203,7 @@ async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> R
             _ => {}
         }
     }
-    Err(CliError::Failed(format!(
-        "the controllers stopped reporting the status of {}; try again",
-        response.backend_id
-    )))
+    Err(failed!("the controllers stopped reporting the status of {}; try again", response.backend_id))
 }
 
 /// Explains why a backend terminated before it was ready. Mentions its logs only if the program started.

@@ -1,5 +1,5 @@
 use super::env_file;
-use crate::common::CliError;
+use crate::common::{CliError, usage};
 use clap::{ArgGroup, Args, value_parser};
 use holdfast_api::FieldError;
 use holdfast_api::files::{FilesConfig, OnLoss, SaveMode};
@@ -266,7 +266,7 @@ pub(crate) fn from_file<T>(
     let text = File::open(path).and_then(|file| read_text(file, BODY_BYTES_MAX as u64));
     text.map_err(|error| error.to_string())
         .and_then(|text| parse(&text))
-        .map_err(|problem| CliError::Usage(format!("{flag} {}: {problem}", path.display())))
+        .map_err(|problem| usage!("{flag} {}: {problem}", path.display()))
 }
 
 fn ready_check(text: &str) -> Result<ReadyCheck, String> {

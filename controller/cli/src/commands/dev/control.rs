@@ -12,7 +12,7 @@
 //! kills only its own children, so no pid file can go stale. The sockets are abstract and named after the
 //! controllers' URLs: like ports, they belong to one network namespace and vanish with the process.
 
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use futures::future::select_all;
 use nix::unistd::geteuid;
 use serde::de::DeserializeOwned;
@@ -57,9 +57,7 @@ impl ControlSockets {
     pub(super) fn bind(controller_urls: &[String]) -> Result<Self, CliError> {
         let listeners = controller_urls.iter().map(|url| UnixListener::bind(socket_name(url)));
         listeners.collect::<io::Result<_>>().map(Self).map_err(|error| {
-            CliError::Failed(format!(
-                "another `holdfast dev` seems to use these ports ({error}); choose another --base-port"
-            ))
+            failed!("another `holdfast dev` seems to use these ports ({error}); choose another --base-port")
         })
     }
 
@@ -112,9 +110,8 @@ impl ControlConnection {
 }
 
 pub(super) fn dev_is_busy() -> CliError {
-    CliError::Failed(
+    failed!(
         "`holdfast dev` is not ready: it is still starting, is suspended, or a `holdfast dev kill` is in \
          progress"
-            .to_owned(),
     )
 }

@@ -4,7 +4,7 @@ use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
 use crate::commands::cluster::find_leader;
 use crate::common::format::{cause, duration, key};
-use crate::common::{CliError, Out, elapsed_ms, if_found};
+use crate::common::{CliError, Out, elapsed_ms, failed, if_found};
 use clap::Subcommand;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::NotFound;
@@ -44,11 +44,11 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     let limit = Duration::from_millis(options.deadline_ms);
     let mut dev = ControlConnection::find(urls).await.ok_or_else(|| {
-        CliError::Failed(format!(
+        failed!(
             "no `holdfast dev` runs at {}, and this command kills only the processes of one; start it with \
              `holdfast dev --drones 2`, or give its --base-port",
             urls.join(", ")
-        ))
+        )
     })?;
     let welcome: Welcome = dev.reply(limit).await?;
     // Retry failed connections for the whole timeout, since the only controller may be the one killed.
@@ -131,7 +131,7 @@ impl Failover<'_> {
         let limit = self.limit.saturating_add(Duration::from_millis(lease_ms.max(barred_ms)));
         let Ok(successor) = timeout(limit, self.successor(&old, &mut obstacle)).await else {
             let waited = duration(elapsed_ms(began));
-            return Err(CliError::Failed(format!("{named} is not back after {waited}: {obstacle}")));
+            return Err(failed!("{named} is not back after {waited}: {obstacle}"));
         };
         let successor = successor?;
         let resumed_ms = elapsed_ms(began);
@@ -170,16 +170,14 @@ impl Failover<'_> {
     async fn holder(&self, name: &str, namespace: &str) -> Result<(KeyInfo, BackendInfo), CliError> {
         let named = key(namespace, name);
         let not_running = || {
-            CliError::Failed(format!(
+            failed!(
                 "no drone runs {named} now, so nothing was killed; open its URL or connect to it first. \
                  `holdfast keys list` shows the keys that run"
-            ))
+            )
         };
         let held = if_found(self.client.get_key(name, namespace).await)?.ok_or_else(not_running)?;
         if held.holder.is_some() {
-            return Err(CliError::Failed(format!(
-                "{named} is a lock, which has no drone; try `holdfast dev kill leader`"
-            )));
+            return Err(failed!("{named} is a lock, which has no drone; try `holdfast dev kill leader`"));
         }
         let backend = self.client.get_backend(&held.backend).await?.ok_or_else(not_running)?;
         Ok((held, backend))
@@ -213,10 +211,7 @@ impl Failover<'_> {
             match self.client.get_backend(&id).await? {
                 Some(new) if new.status == BackendStatus::Ready => return Ok(Some(new)),
                 Some(new) if new.status == BackendStatus::Terminated => {
-                    return Err(CliError::Failed(format!(
-                        "the key's new backend has ended: {}",
-                        cause(&new)
-                    )));
+                    return Err(failed!("the key's new backend has ended: {}", cause(&new)));
                 }
                 _ => sleep(READY_POLL).await,
             }
@@ -225,7 +220,7 @@ impl Failover<'_> {
 
     async fn kill(&mut self, victim: &Victim) -> Result<Killed, CliError> {
         let sent = self.dev.send(victim).await;
-        sent.map_err(|error| CliError::Failed(format!("`holdfast dev` has stopped: {error}")))?;
+        sent.map_err(|error| failed!("`holdfast dev` has stopped: {error}"))?;
         self.dev.reply(self.limit).await
     }
 
@@ -240,9 +235,7 @@ impl Failover<'_> {
     async fn await_return(&self, killed: &Killed, ready: impl Future<Output = ()>) -> Result<(), CliError> {
         let label = &killed.label;
         timeout(self.limit, ready).await.map_err(|_| {
-            CliError::Failed(format!(
-                "{label} was started again, but is not ready; see `holdfast cluster status`"
-            ))
+            failed!("{label} was started again, but is not ready; see `holdfast cluster status`")
         })?;
         self.say(&format!("{label} is running again"))
     }

@@ -20,7 +20,7 @@ pub(crate) use ready::await_dev_cluster;
 
 use crate::common::format::duration;
 use crate::common::interrupt::Signals;
-use crate::common::{ANY_MS, CliError, Out, elapsed_ms, sibling_program};
+use crate::common::{ANY_MS, CliError, Out, elapsed_ms, failed, sibling_program, usage};
 use children::{Running, StopTimeouts, any_alive, described, next_end, start, stop};
 use clap::{Args, Subcommand};
 use control::ControlSockets;
@@ -123,7 +123,7 @@ impl DataDir {
     fn new(given: Option<&Path>) -> Result<Self, CliError> {
         if let Some(path) = given {
             if path.to_str().is_none() {
-                return Err(CliError::Usage("data-dir must be UTF-8".to_owned()));
+                return Err(usage!("data-dir must be UTF-8"));
             }
             let failed = |error| CliError::io(format!("making {}", path.display()), error);
             std::fs::create_dir_all(path).map_err(failed)?;
@@ -159,10 +159,10 @@ pub(crate) async fn run(
             planned.urls()
         }
         Some(port) => {
-            return Err(CliError::Usage(format!(
+            return Err(usage!(
                 "--base-port {port} and --controller {} name different clusters, so nothing was killed",
                 given.join(",")
-            )));
+            ));
         }
     };
     kill::run(&urls, command, options, out).await
@@ -259,18 +259,18 @@ async fn get_ready(
     tokio::select! {
         ready = timeout(Duration::from_millis(READY_MS_MAX), ready) => match ready {
             Ok(_) => Ok(true),
-            Err(_) => Err(CliError::Failed(format!(
+            Err(_) => Err(failed!(
                 "{what} were not ready after {}.{}",
                 duration(READY_MS_MAX),
                 children.iter().map(log_end).collect::<String>()
-            ))),
+            )),
         },
         _ = signals.next() => Ok(false),
         (index, status) = next_end(children) => {
             let running = &children[index];
             let label = &running.process.label;
             let how = described(status);
-            Err(CliError::Failed(format!("{label} exited before it was ready ({how}).{}", log_end(running))))
+            Err(failed!("{label} exited before it was ready ({how}).{}", log_end(running)))
         }
     }
 }
@@ -300,7 +300,7 @@ async fn watch(
             }
         }
     }
-    Err(CliError::Failed("all processes have exited unexpectedly; see their logs".to_owned()))
+    Err(failed!("all processes have exited unexpectedly; see their logs"))
 }
 
 /// Stops the drones and the proxy before the controllers, so that drones can still report their terminated
@@ -319,9 +319,8 @@ async fn end(plan: &Plan, children: &mut [Running], signals: &mut Signals, out: 
 /// a controller that is down, and send commands to the drones.
 fn reserve_ports(plan: &Plan) -> Result<Vec<OwnedFd>, CliError> {
     let reserve = |address: SocketAddr| {
-        holdfast_sockets::reserve(address).map_err(|error| {
-            CliError::Failed(format!("{address} cannot be used: {error}; choose another --base-port"))
-        })
+        holdfast_sockets::reserve(address)
+            .map_err(|error| failed!("{address} cannot be used: {error}; choose another --base-port"))
     };
     let reserved = plan.controllers.iter().flat_map(|c| [c.listen, c.peer_listen]).map(reserve);
     let reserved = reserved.collect::<Result<_, _>>()?;

@@ -1,7 +1,7 @@
 //! Computes the names, ports, directories and flags of the processes that `dev` starts, without IO.
 
 use super::DevArgs;
-use crate::common::CliError;
+use crate::common::{CliError, usage};
 use holdfast_api::LeaseConfig;
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_api::http::InitCluster;
@@ -63,11 +63,11 @@ impl Plan {
         let base_port = args.base_port.unwrap_or(BASE_PORT_DEFAULT);
         let address = |offset: u16| match base_port.checked_add(offset) {
             Some(port) if base_port > 0 => Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port))),
-            _ => Err(CliError::Usage(format!(
+            _ => Err(usage!(
                 "base-port must be {:?} for {} controllers, got {base_port}",
                 1..=u16::MAX - PEER_PORT_OFFSET - args.controllers,
                 args.controllers
-            ))),
+            )),
         };
         let cluster = format!("localhost:{base_port}");
         let proxy_listen = address(0)?;

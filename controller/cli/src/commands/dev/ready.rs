@@ -2,7 +2,7 @@
 
 use super::control::{ControlConnection, Welcome, dev_is_busy};
 use super::plan::{Plan, are_default};
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use backon::Retryable;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
@@ -27,7 +27,7 @@ pub(crate) async fn await_dev_cluster(controller_urls: &[String], until: Instant
     match timeout_at(until, dev.receive::<Result<Welcome, String>>()).await {
         Ok(Some(Ok(welcome))) if are_default(controller_urls) => Ok(welcome.controller_urls.len()),
         Ok(Some(_)) => Ok(controller_urls.len()),
-        Ok(None) => Err(CliError::Failed("`holdfast dev` has stopped; its output says why".to_owned())),
+        Ok(None) => Err(failed!("`holdfast dev` has stopped; its output says why")),
         Err(_) => Err(dev_is_busy()),
     }
 }

@@ -6,7 +6,7 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, adjusted, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, failed, sharing, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -106,7 +106,7 @@ pub(crate) async fn run(
     out.result(&findings, &table(rows))?;
     match findings.iter().filter(|finding| finding.grade == Grade::Fail).count() {
         0 => Ok(()),
-        failed => Err(CliError::Failed(format!("{} failed", count(failed as u64, "check")))),
+        failed => Err(failed!("{} failed", count(failed as u64, "check"))),
     }
 }
 

@@ -11,7 +11,7 @@ use super::store::{self, Access};
 use crate::commands::snapshot;
 use crate::common::format::{clean, count, duration};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, failed, progress};
 use holdfast_api::backend::message;
 use holdfast_api::files::{FilesInfo, Save};
 use holdfast_api::files_backups::{self, BackupEvent};
@@ -207,5 +207,5 @@ fn check_report(report: &BackupReport, target: &Store) -> Result<(), CliError> {
     if problems.is_empty() {
         return Ok(());
     }
-    Err(CliError::Failed(format!("{problems}The keys are backed up to {url}.")))
+    Err(failed!("{problems}The keys are backed up to {url}."))
 }

@@ -4,7 +4,7 @@ use super::source::SourceStore;
 use crate::commands::run::holder;
 use crate::common::format::{clean, duration, shell_word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, interrupt, lock_request};
+use crate::common::{CliError, Out, failed, interrupt, lock_request};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesStoreInfo;
 use holdfast_client::{Client, ClientError, Lease};
@@ -18,9 +18,7 @@ const LOCK_WAIT_MS: u64 = 30 * 60_000;
 pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> Result<(), CliError> {
     let url = target.url();
     if stores.iter().any(|store| store.url == url && (store.keys > 0 || store.drones > 0)) {
-        return Err(CliError::Failed(format!(
-            "this cluster keeps files in {url}; a backup needs a store of its own"
-        )));
+        return Err(failed!("this cluster keeps files in {url}; a backup needs a store of its own"));
     }
     refuse_copy(target)
 }
@@ -40,10 +38,10 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     } else {
         "Check the bucket and the AWS_* variables"
     };
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "{url} has had a backup, but has none now, so nothing was written. {advice}. If that backup is \
          gone for good, run `holdfast files status --forget-backup {url}`, and the next run begins afresh"
-    )))
+    ))
 }
 
 /// Refuses a backup `target` that another cluster owns. `claims` lists the source store's owners as (cluster
@@ -76,12 +74,12 @@ pub(super) async fn check_claims(
             objects.join(" and ")
         );
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "{} is not a backup of {}: the cluster {} has claimed it in epoch {epoch}. {advice}",
         target.url(),
         source.store.url(),
         clean(cluster_id)
-    )))
+    ))
 }
 
 async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<Lease, CliError> {
@@ -95,11 +93,11 @@ async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<
         };
         let wait = duration(wait_ms);
         if lock.wait_ms.replace(wait_ms).is_some() {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "another backup to {url} is still running after {wait}, so nothing was done. If it hangs, end \
                  it with `holdfast keys stop {} --namespace {LOCK_NAMESPACE}`: {held}",
                 shell_word(&lock.name)
-            )));
+            ));
         }
         out.note(&format!("waiting up to {wait} for another backup to {url}: {held}"));
     }
@@ -117,8 +115,8 @@ pub(super) async fn while_locked<T>(
     let signals = interrupt::signals()?;
     let done = tokio::select! {
         biased;
-        _ = lease.lost() => Err(CliError::Failed(
-            "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`".to_owned(),
+        _ = lease.lost() => Err(failed!(
+            "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`"
         )),
         done = signals.abort(work, "interrupted: the next run does the rest") => done,
     };

@@ -2,7 +2,7 @@ use super::args::{ForkArgs, SaveArg};
 use super::{POLL, explained, report};
 use crate::common::format::key;
 use crate::common::saves::described;
-use crate::common::{CliError, KeyArgs, Out, every, progress};
+use crate::common::{CliError, KeyArgs, Out, every, failed, progress};
 use backon::Retryable;
 use holdfast_api::files::{CopyFiles, FilesInfo, FilesRequest, SaveId};
 use holdfast_client::{Client, ClientError};
@@ -11,9 +11,10 @@ use std::time::Duration;
 /// Asks the cluster for the id of the save called `name`, since the store does not record names.
 pub(super) async fn id_of(client: &Client, of: &KeyArgs, name: &str) -> Result<SaveId, CliError> {
     let info = client.files(&of.name, &of.namespace).await?;
-    info.checkpoints.get(name).map(|save| save.id).ok_or_else(|| {
-        CliError::Failed(format!("{of} has no save named {name}; `holdfast files show` lists the names"))
-    })
+    info.checkpoints
+        .get(name)
+        .map(|save| save.id)
+        .ok_or_else(|| failed!("{of} has no save named {name}; `holdfast files show` lists the names"))
 }
 
 async fn save_completely(

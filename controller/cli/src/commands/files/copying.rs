@@ -2,7 +2,7 @@
 
 use super::source::SourceKey;
 use crate::common::format::{count, key};
-use crate::common::{CliError, progress};
+use crate::common::{CliError, failed, progress};
 use futures::{StreamExt, stream};
 use holdfast_files::Store;
 
@@ -29,7 +29,7 @@ impl Failures {
             self.0.truncate(NAMED_MAX);
             self.0.push(more);
         }
-        Err(CliError::Failed(format!("{what} {keys}:{}\n{advice}", self.0.concat())))
+        Err(failed!("{what} {keys}:{}\n{advice}", self.0.concat()))
     }
 }
 

@@ -5,7 +5,7 @@ use super::store::{self, Access};
 use crate::common::format::{clean, time};
 use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::saves::described;
-use crate::common::{CliError, KeyArgs, Out, interrupt};
+use crate::common::{CliError, KeyArgs, Out, failed, interrupt, usage};
 use holdfast_api::files::{Save, SaveId, SaveKind};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
@@ -34,9 +34,7 @@ pub(super) async fn run(
     // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if !to_stdout && output.symlink_metadata().is_ok_and(|about| !about.is_file()) {
         let output = output.display();
-        return Err(CliError::Usage(format!(
-            "{output} is not a regular file; omit -o and redirect the output"
-        )));
+        return Err(usage!("{output} is not a regular file; omit -o and redirect the output"));
     }
     let store = store::open(&files_store, access)?;
     let save = store::find(&store, &of, save).await?;
@@ -46,10 +44,7 @@ pub(super) async fn run(
         } else {
             "An earlier save can be exported with --save ID until the store has removed it, which takes at least an hour, except in a controller's directory or a backup with --keep 0"
         };
-        return Err(CliError::Failed(format!(
-            "the files of {of} were deleted at {}. {earlier}",
-            time(save.as_of_ms)
-        )));
+        return Err(failed!("the files of {of} were deleted at {}. {earlier}", time(save.as_of_ms)));
     }
     let files = store.key(&of.namespace, &of.name);
     if to_stdout {
@@ -66,10 +61,10 @@ pub(super) async fn run(
 /// Fails if the key has moved out of the built-in store, which keeps its stale saves for a while.
 pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), CliError> {
     match client.files(&of.name, &of.namespace).await {
-        Ok(info) if info.store != CLUSTER_STORE => Err(CliError::Failed(format!(
+        Ok(info) if info.store != CLUSTER_STORE => Err(failed!(
             "the files of {of} are not in the built-in store; add --files-store {}",
             clean(&info.store)
-        ))),
+        )),
         // Allow the export if the record is missing or unreadable, as it may be after a restore.
         _ => Ok(()),
     }

@@ -6,7 +6,7 @@ use super::source;
 use super::store::{self, Access};
 use crate::common::format::{clean, time};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, if_found, progress};
+use crate::common::{CliError, Out, failed, if_found, progress};
 use holdfast_api::alarms::AlarmTime;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save, SaveKind};
 use holdfast_client::Client;
@@ -40,7 +40,7 @@ impl BackupRestore {
             } else {
                 format!("`holdfast files generations {url} KEY` lists its saves")
             };
-            CliError::Failed(format!("cannot restore {of}: {why}; {advice}"))
+            failed!("cannot restore {of}: {why}; {advice}")
         })?;
         let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
@@ -74,11 +74,11 @@ impl BackupRestore {
         match exported {
             // Report the import's result: `Disk` only means that a failed import has closed the pipe.
             Ok(()) | Err(FilesError::Disk(_)) => Ok(imported?.0),
-            Err(error) => Err(CliError::Failed(format!(
+            Err(error) => Err(failed!(
                 "nothing was restored, because the save {} cannot be read from the backup: {}",
                 self.save.id,
                 clean(&error.to_string())
-            ))),
+            )),
         }
     }
 }

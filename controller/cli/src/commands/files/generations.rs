@@ -4,7 +4,7 @@ use super::args::{EraseArgs, GenerationsArgs};
 use super::backup_target::{refuse_store_in_use, while_locked};
 use crate::common::format::{clean, count, duration, time, word, yes_no};
 use crate::common::stores::open_external;
-use crate::common::{Cell, CliError, Out, confirm, listing, progress};
+use crate::common::{Cell, CliError, Out, confirm, failed, listing, progress};
 use holdfast_api::files::{FilesState, Save};
 use holdfast_client::Client;
 use holdfast_files::{Backup, BackupGeneration, KeptSaves, Owner};
@@ -103,14 +103,14 @@ pub(super) async fn erase(client: &Client, args: EraseArgs, out: &Out) -> Result
         let is_own =
             matches!(target.owner().await?, Owner::Cluster { id, .. } if Some(&id) == cluster_id.as_ref());
         if !is_own || backup.generations().is_empty() {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "{url} has no generation of this cluster; after a restore or an upgrade, run `holdfast files backup` first"
-            )));
+            ));
         }
         Ok(progress::until("erasing", backup.erase(&target.key(&of.namespace, &of.name))).await?)
     };
     if !while_locked(client, &target, erase, out).await? {
-        return Err(CliError::Failed(format!("{url} has nothing of {of}; check the name and --namespace")));
+        return Err(failed!("{url} has nothing of {of}; check the name and --namespace"));
     }
     if client.files(&of.name, &of.namespace).await.is_ok_and(|info| info.state != FilesState::Deleted) {
         out.note("The cluster still has the key's files, so the next backup copies them again. `holdfast keys delete` removes them.");

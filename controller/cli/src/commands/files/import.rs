@@ -6,7 +6,7 @@ use super::store::{self, Access};
 use crate::common::format::key;
 use crate::common::saves::described;
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
+use crate::common::{CliError, KeyArgs, Out, failed, interrupt, progress, usage};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::{Generation, SaveFormat};
 use holdfast_api::lock::HeldLock;
@@ -91,9 +91,9 @@ pub(super) async fn replace_files(
         let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
         let (parent, save) = tokio::select! {
             uploaded = upload(store, request, &begun, archive, origin) => uploaded?,
-            _ = lease.lost() => return Err(CliError::Failed(format!(
+            _ = lease.lost() => return Err(failed!(
                 "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
-            ))),
+            )),
         };
         let name = request.name.clone();
         let namespace = request.namespace.clone();
@@ -114,7 +114,7 @@ fn open(path: &Path) -> Result<File, CliError> {
     let stdin = std::io::stdin();
     let opened = match path == Path::new("-") {
         true if stdin.is_terminal() => {
-            return Err(CliError::Usage("name a tar archive, or pipe one into this command".to_owned()));
+            return Err(usage!("name a tar archive, or pipe one into this command"));
         }
         true => stdin.as_fd().try_clone_to_owned().map(File::from),
         false => File::open(path),
@@ -122,9 +122,9 @@ fn open(path: &Path) -> Result<File, CliError> {
     let path = path.display();
     let file = opened.map_err(|error| CliError::io(format!("reading {path}"), error))?;
     if file.metadata().is_ok_and(|about| about.is_dir()) {
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "{path} is a directory, not a tar archive; pipe `tar -C {path} -c .` into this command"
-        )));
+        ));
     }
     Ok(file)
 }

@@ -18,7 +18,7 @@ mod verify;
 
 use crate::common::format::{clean, duration, key, word};
 use crate::common::{
-    CliError, Clock, KeyArgs, Out, confirm, if_found, if_readable, interrupt, listing, progress,
+    CliError, Clock, KeyArgs, Out, confirm, failed, if_found, if_readable, interrupt, listing, progress,
 };
 use crate::common::{known_key, saves};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
@@ -180,7 +180,7 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
         _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
     };
-    Err(CliError::Failed(format!("the files of {of} are not saved: {why}")))
+    Err(failed!("the files of {of} are not saved: {why}"))
 }
 
 async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
@@ -268,7 +268,7 @@ async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
 fn explained(error: ClientError) -> CliError {
     match error {
         ClientError::OutcomeUnknown { .. } => {
-            CliError::Failed(format!("{error}. Check with `holdfast files history` before you try again"))
+            failed!("{error}. Check with `holdfast files history` before you try again")
         }
         other => other.into(),
     }

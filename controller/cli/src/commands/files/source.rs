@@ -1,8 +1,8 @@
 //! The source store of a backup or a move: choosing it, and finding its keys and their last saves.
 
 use super::store::{self, Access};
-use crate::common::CliError;
 use crate::common::format::{clean, count};
+use crate::common::{CliError, failed, usage};
 use futures::TryStreamExt;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, FilesStoreInfo, Save, SaveId};
@@ -69,9 +69,7 @@ impl<'a> SourceStore<'a> {
     ) -> Result<Self, CliError> {
         let (Some(cluster_id), Some(epoch)) = (client.get_cluster().await?.cluster_id, info.epoch) else {
             let url = clean(&info.url);
-            return Err(CliError::Failed(format!(
-                "this cluster does not own {url}; see `holdfast files take-over`"
-            )));
+            return Err(failed!("this cluster does not own {url}; see `holdfast files take-over`"));
         };
         let store = store::open(&info.url, access)?;
         Ok(Self { client, store, cluster_id, epoch })
@@ -173,7 +171,7 @@ pub(super) fn choose<'a>(
     target: &str,
 ) -> Result<&'a FilesStoreInfo, CliError> {
     if named == Some(target) {
-        return Err(CliError::Usage(format!("{target} is both the source and the target")));
+        return Err(usage!("{target} is both the source and the target"));
     }
     let rank = |store: &FilesStoreInfo| match (store.keys, store.drones) {
         (0, 0) => 0,
@@ -188,11 +186,11 @@ pub(super) fn choose<'a>(
     candidates.retain(|store| Some(rank(store)) == best);
     match (candidates.as_slice(), named) {
         ([only], _) => Ok(*only),
-        ([], Some(url)) => Err(CliError::Failed(format!("{url} is not one of this cluster's stores"))),
-        ([], None) => Err(CliError::Failed(format!("this cluster has no store for files besides {target}"))),
+        ([], Some(url)) => Err(failed!("{url} is not one of this cluster's stores")),
+        ([], None) => Err(failed!("this cluster has no store for files besides {target}")),
         (several, _) => {
             let urls: Vec<String> = several.iter().map(|store| clean(&store.url)).collect();
-            Err(CliError::Usage(format!("name the store with --files-store: one of {}", urls.join(", "))))
+            Err(usage!("name the store with --files-store: one of {}", urls.join(", ")))
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::common::format::clean;
 use crate::common::stores::open_external;
-use crate::common::{CliError, KeyArgs, Out, progress};
+use crate::common::{CliError, KeyArgs, Out, failed, progress};
 use holdfast_api::files::{Save, SaveId};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
 use holdfast_api::time::WallTime;
@@ -46,26 +46,23 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
                 let earlier = readable(&files).await?.first().map(|save| save.id);
                 let remedy = earlier.map(|id| format!("`--save {id}` exports the one before it"));
                 let remedy = remedy.as_deref().unwrap_or("there is no earlier one");
-                Err(CliError::Failed(format!(
-                    "the last save of {of} cannot be read; {remedy}: {}",
-                    clean(&why)
-                )))
+                Err(failed!("the last save of {of} cannot be read; {remedy}: {}", clean(&why)))
             }
             largest => largest?.ok_or_else(|| no_save(store, of)),
         };
     };
     files.read_save(id).await.map_err(|error| match error {
         // A mistyped id and a lost save both appear as damage, so word the error for both.
-        FilesError::Damaged(why) => CliError::Failed(format!(
+        FilesError::Damaged(why) => failed!(
             "{url} has no readable save {id} of {of}: {}; `holdfast files history` lists its saves",
             clean(&why)
-        )),
+        ),
         other => other.into(),
     })
 }
 
 fn no_save(store: &Store, of: &KeyArgs) -> CliError {
-    CliError::Failed(format!("{} has no save of {of}; check the URL, the name and --namespace", store.url()))
+    failed!("{} has no save of {of}; check the URL, the name and --namespace", store.url())
 }
 
 /// Returns the history of the key's newest save, omitting that save if its manifest is damaged.

@@ -4,7 +4,7 @@ use super::copying::each_key;
 use super::source::{SourceKey, counted};
 use crate::common::format::{clean, count};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, failed, progress};
 use holdfast_api::files_copies::CopyStatus;
 use holdfast_client::Client;
 use holdfast_files::{Backup, Store};
@@ -40,7 +40,7 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
         return Err(CliError::Failed(advice));
     }
     if keys.is_empty() && backup.generations().is_empty() && store.controller_backups().await?.is_empty() {
-        return Err(CliError::Failed(format!("{url} is empty; run `holdfast files backup {url}`")));
+        return Err(failed!("{url} is empty; run `holdfast files backup {url}`"));
     }
     let bytes = store.stats().downloaded_bytes;
     let text = format!("{url} is whole: read {} of {}", HumanBytes(bytes), counted(&keys));
@@ -50,15 +50,13 @@ pub(super) async fn backup(url: &str, out: &Out) -> Result<(), CliError> {
 async fn verify_key(backup: &Backup, store: &Store, key: &SourceKey) -> Result<(), CliError> {
     let damage = backup.verify_key(&key.files_in(store)).await?;
     let Some((id, why)) = damage.last_key_value() else { return Ok(()) };
-    Err(CliError::Failed(format!("{}, up to {id}: {}", count(damage.len() as u64, "save"), clean(why))))
+    Err(failed!("{}, up to {id}: {}", count(damage.len() as u64, "save"), clean(why)))
 }
 
 pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
     let before = client.files_status().await?;
     if !before.in_use {
-        return Err(CliError::Failed(
-            "the built-in store is not in use; to verify a backup, give its URL".to_owned(),
-        ));
+        return Err(failed!("the built-in store is not in use; to verify a backup, give its URL"));
     }
     let mut status = client.verify_files().await?;
     let spinner = progress::spinner("the controllers are reading their copies");
@@ -79,10 +77,10 @@ pub(super) async fn copies(client: &Client, out: &Out) -> Result<(), CliError> {
             let line =
                 |copy: &CopyStatus| Some(format!("\n- member {}: {}", copy.member, clean(&fault(copy)?)));
             let faults: String = pending.into_iter().filter_map(line).collect();
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "not all copies are whole:{faults}\nSee `holdfast files status`. `holdfast files restore KEY --from URL` brings a \
                  key back from a backup."
-            )));
+            ));
         }
         tokio::time::sleep(POLL).await;
         status = client.files_status().await?;

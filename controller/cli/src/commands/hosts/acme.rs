@@ -1,5 +1,5 @@
 use crate::common::certificates::{acme_request, acme_requirements};
-use crate::common::{CliError, Out, fields};
+use crate::common::{CliError, Out, fields, usage};
 use clap::Args;
 use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::key_url::host_name;
@@ -27,7 +27,7 @@ pub(crate) struct AcmeArgs {
 
 pub(super) async fn run(client: &Client, args: AcmeArgs, out: &Out) -> Result<(), CliError> {
     let status = match acme_request(args.email.as_deref(), args.acme_directory.as_deref())? {
-        Some(_) if args.off => return Err(CliError::Usage("--off takes no email address".to_owned())),
+        Some(_) if args.off => return Err(usage!("--off takes no email address")),
         Some(request) => {
             let status = client.enable_acme(&request.with_new_account(args.new_account)).await?;
             if args.new_account {

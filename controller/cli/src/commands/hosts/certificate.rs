@@ -2,7 +2,7 @@ use crate::common::certificates::cells;
 use crate::common::format::{clean, time, word};
 use crate::common::listing::{self, Limit};
 use crate::common::local_files::read_file_or_stdin;
-use crate::common::{Cell, CliError, Out};
+use crate::common::{Cell, CliError, Out, failed, usage};
 use crate::guesses::is_verb;
 use clap::Args;
 use holdfast_api::certificates::{CertificateInfo, CertificateSource};
@@ -37,10 +37,10 @@ pub(super) async fn run(client: &Client, args: CertificateArgs, out: &Out) -> Re
     let CertificateArgs { files, remove, limit } = args;
     if let Some(name) = remove {
         if !files.is_empty() {
-            return Err(CliError::Usage("--remove takes one name, and no file".to_owned()));
+            return Err(usage!("--remove takes one name, and no file"));
         }
         if !client.remove_certificate(&name).await? {
-            return Err(CliError::Failed(format!("no certificate was installed for {}", clean(&name))));
+            return Err(failed!("no certificate was installed for {}", clean(&name)));
         }
         let text = format!("the installed certificate of {} is removed", clean(&name));
         return out.result(&json!({ "name": name }), &text);
@@ -53,9 +53,9 @@ pub(super) async fn run(client: &Client, args: CertificateArgs, out: &Out) -> Re
     if let Some(verb) = files.first().filter(|file| !file.exists()).and_then(|file| file.to_str())
         && is_verb(verb)
     {
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "{verb:?} is neither a file nor a subcommand. `holdfast hosts certificate` alone lists the certificates"
-        )));
+        ));
     }
     let bundle = read(&files)?;
     let chain = bundle.chain_pem();
@@ -82,17 +82,17 @@ fn read(files: &[PathBuf]) -> Result<Bundle, CliError> {
                 texts.push(text);
             }
             Err(error) if error.kind() != ErrorKind::InvalidData => {
-                return Err(CliError::Usage(format!("{source}: {error}")));
+                return Err(usage!("{source}: {error}"));
             }
-            _ => return Err(CliError::Usage(format!("{source} {NOT_PEM}"))),
+            _ => return Err(usage!("{source} {NOT_PEM}")),
         }
         sources.push(source);
     }
     Bundle::parse(&texts.join("\n")).map_err(|why| {
-        CliError::Usage(format!(
+        usage!(
             "{}: {why}\nIt takes the certificate, then its chain, and its key, in one file or several.",
             sources.join(" + ")
-        ))
+        )
     })
 }
 

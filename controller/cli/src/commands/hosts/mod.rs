@@ -4,7 +4,7 @@ mod risks;
 
 use crate::common::format::{clean, key, yes_no};
 use crate::common::listing::{self, Limit};
-use crate::common::{Cell, CliError, Out, certificates, confirm};
+use crate::common::{Cell, CliError, Out, certificates, confirm, failed};
 use clap::Subcommand;
 use holdfast_api::key_settings::KeyHost;
 use holdfast_client::Client;
@@ -91,7 +91,7 @@ pub(crate) async fn run(client: &Client, command: HostsCommand, out: &Out) -> Re
         }
         HostsCommand::Remove { host } => {
             if !client.remove_host(&host).await? {
-                return Err(CliError::Failed(format!("no key has the host name {}", clean(&host))));
+                return Err(failed!("no key has the host name {}", clean(&host)));
             }
             out.result(&json!({ "host": host }), &format!("{} is removed", clean(&host)))?;
             out.note("Proxies may still route it to its old key for 10 s. Wait that long before you give it to another.");

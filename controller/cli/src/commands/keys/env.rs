@@ -1,6 +1,6 @@
 use crate::commands::connect::spawn_args::read_env_file;
 use crate::common::format::{clean, count};
-use crate::common::{CliError, KeyArgs, Out};
+use crate::common::{CliError, KeyArgs, Out, usage};
 use futures::TryStreamExt;
 use holdfast_api::key_settings::{ChangeKeyEnv, check_variable};
 use holdfast_api::templates::TemplateConfig;
@@ -41,8 +41,7 @@ pub(crate) async fn run(client: &Client, args: EnvArgs, out: &Out) -> Result<(),
     }
     for (given, number) in args.variables.iter().zip(1..) {
         // Do not quote the argument in the error, since it may be part of a secret.
-        let wrong =
-            || CliError::Usage(format!("variable {number} is not NAME=VALUE; --unset NAME removes one"));
+        let wrong = || usage!("variable {number} is not NAME=VALUE; --unset NAME removes one");
         let (variable, value) = given.split_once('=').ok_or_else(wrong)?;
         request = request.set(variable, value);
     }

@@ -2,7 +2,7 @@ use super::terminal::{self, RawMode};
 use crate::commands::connect::spawn_args::name_and_value;
 use crate::common::format::{cause, clean, key};
 use crate::common::interrupt::Signals;
-use crate::common::{CliError, KeyArgs, Out};
+use crate::common::{CliError, KeyArgs, Out, failed};
 use crate::rollout::POLL;
 use holdfast_api::exec::{ABANDONED_AFTER, ExecExit, ExecOutput, ExecRequest};
 use holdfast_api::http::ConnectRequest;
@@ -76,7 +76,7 @@ async fn wake(client: &Client, config: KeyConfig, template: &str) -> Result<(), 
     while let Some(backend) = client.get_backend(&id).await? {
         match backend.status {
             BackendStatus::Terminated => {
-                return Err(CliError::Failed(format!("{named} does not start: {}", cause(&backend))));
+                return Err(failed!("{named} does not start: {}", cause(&backend)));
             }
             BackendStatus::Ready => break,
             _ => sleep(POLL / 4).await,
@@ -156,7 +156,7 @@ async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
             sleep(SIGNAL_WAIT).await;
             // Tell a hangup from EOF: a terminal that has hung up reads as EOF, but fails `is_terminal`.
             if was_terminal && !io::stdin().is_terminal() {
-                return Err(CliError::Failed("the terminal has hung up".to_owned()));
+                return Err(failed!("the terminal has hung up"));
             }
             Ok(execution.end_input().await?)
         };

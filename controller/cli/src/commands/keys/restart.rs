@@ -1,5 +1,5 @@
 use crate::common::format::{cause, clean, started_from};
-use crate::common::{CliError, KeyArgs, Out, if_found, progress};
+use crate::common::{CliError, KeyArgs, Out, failed, if_found, progress};
 use crate::rollout::{Restarted, Restarter, StartTimeout};
 use holdfast_api::http::BackendInfo;
 use holdfast_api::templates::TemplateConfig;
@@ -30,12 +30,12 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         }
         None => {
             let Some(last) = stopped_backend(client, of).await else {
-                return Err(CliError::Failed(format!("{of} is not running: `holdfast keys show` says why")));
+                return Err(failed!("{of} is not running: `holdfast keys show` says why"));
             };
             (last.key, last.template, true)
         }
     };
-    let refused = |why: &str| CliError::Failed(format!("{of} is left as it is: {why}"));
+    let refused = |why: &str| failed!("{of} is left as it is: {why}");
     let template = template.ok_or_else(|| refused("its holder was not started from a template"))?;
     // Refuse if the template does not serve the namespace, since the key could not start again.
     if !TemplateConfig::of_shown(&client.template(&template).await?.spawn_config).serves(&only.namespace) {
@@ -58,7 +58,7 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         }
         Restarted::Fails(ended) => {
             let output = restarter.output(&ended.id).await;
-            Err(CliError::Failed(format!("{of} does not start: {}{output}", cause(&ended))))
+            Err(failed!("{of} does not start: {}{output}", cause(&ended)))
         }
         Restarted::TimedOut(why) => Err(CliError::Failed(why)),
     }

@@ -1,5 +1,5 @@
 use crate::common::format::clean;
-use crate::common::{CliError, KeyArgs, Out};
+use crate::common::{CliError, KeyArgs, Out, usage};
 use holdfast_api::alarms::{AlarmTime, IN_SECONDS_MAX, WakeKey};
 use holdfast_client::Client;
 use holdfast_settings::duration_ms;
@@ -44,9 +44,7 @@ pub(crate) async fn run(client: &Client, args: WakeArgs, out: &Out) -> Result<()
         (Some(template), Some(ms), None) => (template, AlarmTime::in_seconds(ms as f64 / 1_000.0)),
         (Some(template), None, Some(at)) => (template, AlarmTime::at(at)),
         _ => {
-            return Err(CliError::Usage(
-                "give --template with either --in or --at, or give --cancel".to_owned(),
-            ));
+            return Err(usage!("give --template with either --in or --at, or give --cancel"));
         }
     };
     let request = WakeKey::new(&of.name, template, time).with_namespace(&of.namespace).with_tag(tag);

@@ -3,7 +3,7 @@
 
 use super::new_domain::wait_for_certificates;
 use crate::common::format::clean;
-use crate::common::{CliError, Out, confirm, progress};
+use crate::common::{CliError, Out, confirm, failed, progress};
 use crate::machine::args::{DirArgs, domain};
 use crate::machine::checks::{failure, refused, verdict};
 use crate::machine::layout::{AUTHORITY, BACKUP_CA, BACKUP_ENV, CA, DRONE_ENV, Layout, PROXY_CA, STORE_CA};
@@ -105,16 +105,14 @@ impl<'a> Change<'a> {
         let layout = Layout::new(place)?;
         let machine = Machine::read_existing(&layout)?;
         if !machine.has(MachineRole::Controller) {
-            return Err(CliError::Failed("run this command on a controller's machine".to_owned()));
+            return Err(failed!("run this command on a controller's machine"));
         }
         let authority = AuthorityDir::read(&layout.path(AUTHORITY)).map_err(CliError::Failed)?;
         authority.check_domains().map_err(CliError::Failed)?;
         let machines = client.list_machines().await?;
         let name = &machine.name;
         if !machines.iter().any(|known| known.name == *name && known.address == machine.address.to_string()) {
-            return Err(CliError::Failed(format!(
-                "the controllers that this command reaches do not know the machine {name}"
-            )));
+            return Err(failed!("the controllers that this command reaches do not know the machine {name}"));
         }
         let change = Self { client, layout, authority, out };
         change.check_newest(&machines)?;
@@ -150,11 +148,11 @@ impl<'a> Change<'a> {
             };
             let lacking = Vec::from_iter(machines.iter().filter(lacks).map(|machine| machine.name.as_str()));
             if step == RotationStep::Announce && !lacking.is_empty() {
-                return Err(CliError::Failed(format!(
+                return Err(failed!(
                     "URLs have not changed yet, since the proxies of {} have no certificate for *.{domain}. Install one that covers \
                      both domains, and run this again",
                     lacking.join(", ")
-                )));
+                ));
             }
             self.take(step, next).await?;
         }
@@ -201,7 +199,7 @@ impl<'a> Change<'a> {
             }
             self.take(step, next).await?;
             // Do not advise a rerun on failure here, because it would begin another rotation.
-            self.spread(WILL_FOLLOW).await.map_err(|error| CliError::Failed(format!("{text}\n{error}")))?;
+            self.spread(WILL_FOLLOW).await.map_err(|error| failed!("{text}\n{error}"))?;
             return Ok(format!("{text}\n{SAVE_ARCHIVE}"));
         }
     }
@@ -223,7 +221,7 @@ impl<'a> Change<'a> {
             (Some(store), true) => {
                 (Some(&store.url), &mut store.variables, &mut store.ca, &mut store.rotated_in)
             }
-            (None, true) => return Err(CliError::Failed("this cluster has no --files-backup".to_owned())),
+            (None, true) => return Err(failed!("this cluster has no --files-backup")),
             (_, false) => (
                 settings.files_store.as_ref(),
                 &mut settings.store_variables,
@@ -233,9 +231,9 @@ impl<'a> Change<'a> {
         };
         let Some(url) = url.filter(|url| url.starts_with("s3:")).cloned() else {
             let advice = if backup { "" } else { "; for those of --files-backup, add --backup" };
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "the store in this cluster's cluster.json is not on S3, so it has no credentials{advice}"
-            )));
+            ));
         };
         shared.extend(given.variables);
         *ca = merged(ca.as_deref(), given.ca.as_deref());
@@ -274,10 +272,10 @@ impl<'a> Change<'a> {
         let own = self.authority.settings.version;
         match machines.iter().find(|machine| machine.report.as_ref().is_some_and(|it| it.settings > own)) {
             None => Ok(()),
-            Some(newer) => Err(CliError::Failed(format!(
+            Some(newer) => Err(failed!(
                 "{} has newer settings than this machine, so another change is under way; run this again when that has finished",
                 newer.name
-            ))),
+            )),
         }
     }
 
@@ -297,9 +295,7 @@ impl<'a> Change<'a> {
         if AuthorityDir::read_settings(&self.layout.path(AUTHORITY)).map_err(CliError::Failed)?.version
             != base
         {
-            return Err(CliError::Failed(
-                "another change is under way; run this again when that has finished".to_owned(),
-            ));
+            return Err(failed!("another change is under way; run this again when that has finished"));
         }
         next.settings.version = SettingsVersion { number: base.number + 1, tie_breaker: rand::random() };
         write_authority(&self.layout, &next)?;
@@ -341,10 +337,10 @@ impl<'a> Change<'a> {
                     ),
                     problems => format!("\n- {}: {}", machine.name, clean(&problems.join("; "))),
                 });
-                return Err(CliError::Failed(format!(
+                return Err(failed!(
                     "some machines do not use the current settings:{}\n{advice}",
                     each.collect::<String>()
-                )));
+                ));
             }
             spinner.set_message(format!("waiting for {} of {} machines", behind.len(), machines.len()));
             sleep(POLL).await;

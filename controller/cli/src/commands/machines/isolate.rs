@@ -1,5 +1,5 @@
 use super::change::{Change, POLL, SAVE_ARCHIVE, WILL_FOLLOW};
-use crate::common::{CliError, Out, sharing, wait_until};
+use crate::common::{CliError, Out, failed, sharing, wait_until};
 use crate::machine::args::DirArgs;
 use crate::machine::checks::verdict;
 use crate::machine::isolation;
@@ -75,9 +75,9 @@ async fn check_drones(client: &Client, machines: &[MachineInfo], out: &Out) -> R
             machine.roles.contains(&MachineRole::Drone) && drones.iter().any(|drone| drone.name == name)
         };
         let Some(MachineInfo { name, .. }) = machines.iter().find(shares) else { return Ok(drones) };
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "the drone of {name} does not isolate backends; check that it reads its drone.env, and reload it"
-        )))
+        ))
     };
     if let Some(warning) = sharing::warning(&wait_until(POLL, REGISTER_TIMEOUT, check).await?) {
         out.note(&format!("warning: {warning}"));

@@ -4,7 +4,7 @@ mod new_domain;
 
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{Cell, CliError, Out, adjusted, confirm, listing};
+use crate::common::{Cell, CliError, Out, adjusted, confirm, failed, listing};
 use crate::machine;
 use crate::machine::agent;
 use crate::machine::args::DirArgs;
@@ -131,11 +131,13 @@ async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     let brief = adjusted(client, |it| (it.deadline_ms, it.attempt_ms) = (ms, ms));
     match brief.get_cluster().await {
         Ok(cluster) => Ok(cluster),
-        Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
-            Err(CliError::Failed(
+        Err(error)
+            if matches!(error, ClientError::Unreachable { .. })
+                || error.kind() == Some(ApiErrorKind::NoLeader) =>
+        {
+            Err(failed!(
                 "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
                  status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
-                    .to_owned(),
             ))
         }
         Err(error) => Err(error.into()),
@@ -147,9 +149,7 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
     let name = args.name.as_str();
     let cluster = require_majority(client).await?;
     let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
-        return Err(CliError::Failed(format!(
-            "there is no machine {name}; `holdfast machines list` shows them"
-        )));
+        return Err(failed!("there is no machine {name}; `holdfast machines list` shows them"));
     };
     let is_controller = machine.roles.contains(&MachineRole::Controller);
     let urls = match (is_controller && !cluster.key_store_only, stolen) {
@@ -174,10 +174,10 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
     match retry_if_changing(client, ask).await {
         // A first attempt whose response was lost may have revoked the token that the retry used.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "this command's token was revoked meanwhile. If it was one of {name}'s, {name} is removed; `holdfast machines list` \
                  on another controller shows it"
-            )));
+            ));
         }
         removed => removed?,
     }

@@ -2,7 +2,7 @@
 
 use crate::common::certificates::{acme_requirements, names_of};
 use crate::common::format::clean;
-use crate::common::{CliError, Out, wait_until};
+use crate::common::{CliError, Out, failed, wait_until};
 use futures::TryStreamExt;
 use holdfast_api::certificates::{CertificateInfo, CertificateState};
 use holdfast_client::Client;
@@ -28,10 +28,10 @@ pub(super) async fn wait_for_certificates(
         let Some(name) = first_lacking(&all, old, new) else { return Ok(()) };
         let reason = all.iter().find(|it| it.name == name).and_then(|it| it.reason.as_deref());
         let reason = reason.map(|why| format!(" ({})", clean(why))).unwrap_or_default();
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "URLs have not changed yet, since {name} has no certificate{reason}. Run this again once \
              `holdfast hosts certificate` has installed or lists one"
-        )))
+        ))
     };
     wait_until(POLL, if is_ordering { ORDER_DEADLINE } else { Duration::ZERO }, check).await
 }

@@ -1,7 +1,7 @@
 //! Checks that no controller of the old cluster runs. It could renew leases beyond the quarantine, the time
 //! for which the new cluster grants no key.
 
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use futures::future::join_all;
 use holdfast_api::machines::{API_PORT, PEER_PORT};
 use std::collections::BTreeSet;
@@ -42,12 +42,12 @@ pub(super) async fn check(controllers: &BTreeSet<IpAddr>) -> Result<BTreeSet<IpA
     if running.is_empty() {
         return Ok(those(ControllerProbe::Unreachable));
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "a controller of the old cluster responds at {}, and could keep backends alive beside the new cluster's. \
          Run `systemctl disable --now holdfast-controller@1` there first. If `holdfast restore` has already \
          begun there, run the command that it prints instead",
         listed(&running)
-    )))
+    ))
 }
 
 /// Extracts the IP addresses from URLs or peer addresses, omitting this machine's `own`.

@@ -6,7 +6,7 @@ use super::{fence, state, stores, survivors, unfinished};
 use crate::commands::cluster::retry_if_changing;
 use crate::commands::snapshot;
 use crate::common::format::{duration, time};
-use crate::common::{CliError, Out, fields};
+use crate::common::{CliError, Out, failed, fields};
 use crate::machine::checks::refused;
 use crate::machine::install::tolerance;
 use crate::machine::layout::{CONTROLLER_DATA, CONTROLLERS, MEMBERS, RESTORE_JOURNAL, delete};
@@ -60,7 +60,7 @@ impl RestoredCluster {
             ..snapshot::RestoreArgs::default()
         };
         serde_json::from_slice(&snapshot::make_data_dir(flags, &Out { json: true }).await?)
-            .map_err(|error| CliError::Failed(format!("holdfast-controller has printed no result: {error}")))
+            .map_err(|error| failed!("holdfast-controller has printed no result: {error}"))
     }
 }
 
@@ -144,11 +144,11 @@ async fn finish(
     here.start().await?;
     let client = here.admin(here.machine.url())?;
     if client.get_cluster().await?.cluster_id.as_ref() != Some(&journal.cluster_id) {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "this machine's controller is not of the restored cluster {}; delete {} to begin a new restore",
             journal.cluster_id,
             here.layout.path(RESTORE_JOURNAL).display()
-        )));
+        ));
     }
     RestoreJournal { has_started: true, ..journal.clone() }.write(&here.layout)?;
     let lost = survivors::wait(here, &client, journal).await?;
@@ -158,9 +158,7 @@ async fn finish(
     // The operator may have taken long to confirm, so recheck the members and that no old controller runs.
     let members = client.get_cluster().await?.members;
     if members.len() != awaited_members {
-        return Err(CliError::Failed(
-            "another machine has come back meanwhile, which changes the list".to_owned(),
-        ));
+        return Err(failed!("another machine has come back meanwhile, which changes the list"));
     }
     let joined = fence::others(members.iter().map(|it| it.peer_addr.as_str()), here.machine.address);
     fence::check(&(&journal.controllers - &joined)).await?;

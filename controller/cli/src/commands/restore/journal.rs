@@ -1,6 +1,6 @@
 //! The journal of an unfinished restore, kept on the machine that began it, so that a rerun resumes it.
 
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use crate::machine::layout::{Layout, RESTORE_JOURNAL};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -24,10 +24,7 @@ impl RestoreJournal {
     pub(super) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
         let damaged = |error| {
             let path = layout.path(RESTORE_JOURNAL);
-            CliError::Failed(format!(
-                "{} is not valid: {error}. Delete it to begin a new restore",
-                path.display()
-            ))
+            failed!("{} is not valid: {error}. Delete it to begin a new restore", path.display())
         };
         layout.read(RESTORE_JOURNAL)?.map(|text| serde_json::from_str(&text).map_err(damaged)).transpose()
     }

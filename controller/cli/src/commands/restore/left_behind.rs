@@ -5,8 +5,8 @@ use super::log_tail::LogEnd;
 use super::state;
 use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{check, save_temporary};
-use crate::common::CliError;
 use crate::common::format::time;
+use crate::common::{CliError, failed};
 use crate::machine::layout::{BACKUPS, RESTORE_JOURNAL};
 use holdfast_backup::{Summary, differing_settings};
 use holdfast_client::Client;
@@ -61,7 +61,7 @@ async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, Cli
         return Ok(None);
     }
     let kinds = differing_settings(BufReader::new(own_file.as_file()), BufReader::new(new_file.as_file()))
-        .map_err(|error| CliError::Failed(format!("comparing the states: {error}")))?;
+        .map_err(|error| failed!("comparing the states: {error}"))?;
     Ok((!kinds.is_empty()).then(|| {
         format!(
             "This machine's state is newer than the restored one, and changes of these would be \

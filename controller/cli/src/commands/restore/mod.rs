@@ -30,7 +30,7 @@ mod this_machine;
 
 pub(crate) use args::RestoreArgs;
 
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed};
 use crate::machine::layout::Layout;
 use holdfast_client::RequestOptions;
 use this_machine::ThisMachine;
@@ -52,5 +52,5 @@ pub(crate) async fn run(args: RestoreArgs, options: RequestOptions, out: &Out) -
 /// Adds advice on how to resume to an error that occurs after the restore has made changes.
 fn unfinished(error: CliError) -> CliError {
     let problem = crate::machine::plain(error);
-    CliError::Failed(format!("{problem}\nThe restore is not finished. Run the command again to continue it."))
+    failed!("{problem}\nThe restore is not finished. Run the command again to continue it.")
 }

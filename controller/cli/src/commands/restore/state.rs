@@ -6,7 +6,7 @@ use super::this_machine::ThisMachine;
 use crate::commands::snapshot::{branches, check, fetch};
 use crate::common::format::{clean, time};
 use crate::common::local_files::persist;
-use crate::common::{CliError, ask_number, sibling_program};
+use crate::common::{CliError, ask_number, failed, sibling_program};
 use crate::machine::layout::{BACKUPS, CONTROLLER_DATA, CONTROLLER_USER};
 use crate::machine::services::end_with_parent;
 use holdfast_api::lineage::{self, KnownState, StatePosition};
@@ -35,11 +35,11 @@ pub(super) fn named(here: &ThisMachine, file: &Path) -> Result<ChosenState, CliE
     let summary = check(file)?;
     let made_at = time(summary.made_at);
     if !has_token(file, &here.admin_token).map_err(|error| CliError::Failed(error.to_string()))? {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "the backup of {made_at} does not know this machine: it is of another cluster, or of a time when {} was \
              not part of this one",
             here.machine.name
-        )));
+        ));
     }
     let origin = if is_exported(file) {
         "this machine's old controller".to_owned()
@@ -107,10 +107,10 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     }
     let local = (!here.args.rehearse).then(|| dir.display().to_string());
     let places = local.into_iter().chain(remote.map(|store| store.url().to_string()));
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "there is no usable backup of the controllers{}; name one with --backup FILE or --from URL",
         Vec::from_iter(places.map(|place| format!(" in {place}"))).join(" or")
-    )))
+    ))
 }
 
 /// Returns the log position of the most recently written file, which is the export if there is one.
@@ -145,10 +145,9 @@ fn choose(
         _ if !here.args.yes => ask_number("Which one do you restore?", tips.len(), &here.out)?,
         Some(row) => row,
         None => {
-            return Err(CliError::Failed(
+            return Err(failed!(
                 "none of them is known to be this machine's. Choose one without --yes, or get it with \
                  `holdfast snapshot fetch URL --at TIME` and pass it as --backup"
-                    .to_owned(),
             ));
         }
     };

@@ -6,7 +6,7 @@ use crate::commands::cluster::retry_until_done;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
 use crate::common::stores::open_external;
-use crate::common::{Cell, CliError, progress, table};
+use crate::common::{Cell, CliError, failed, progress, table};
 use crate::machine;
 use crate::machine::layout::{CA, DRONE_ENV};
 use crate::machine::settings_files::variables;
@@ -33,10 +33,7 @@ pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, Cli
         Ok(_) => "is empty, or not mounted".to_owned(),
         Err(error) => format!("cannot be read: {}", clean(&error.to_string())),
     };
-    Err(CliError::Failed(format!(
-        "the backup {} {problem}\nTo go on without it, add --from none.",
-        store.url()
-    )))
+    Err(failed!("the backup {} {problem}\nTo go on without it, add --from none.", store.url()))
 }
 
 /// Reports the last good backup in `target` to the cluster, whose restored state predates that backup's end.

@@ -3,7 +3,7 @@
 
 use super::journal::RestoreJournal;
 use super::this_machine::ThisMachine;
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use futures::TryStreamExt;
 use holdfast_api::http::DroneInfo;
 use holdfast_api::machine::{MachineRole, drone_name};
@@ -97,7 +97,7 @@ pub(super) async fn wait(
                 return Ok(GivenUp { machines: those(MachineVerdict::Lost), drones });
             }
         } else if began.elapsed() >= Duration::from_millis(here.args.wait_timeout_ms) {
-            return Err(CliError::Failed(format!("still {awaited}")));
+            return Err(failed!("still {awaited}"));
         } else if awaited != printed {
             here.out.note(&awaited);
             printed = awaited;

@@ -3,7 +3,7 @@
 use super::args::RestoreArgs;
 use super::fence::{ControllerProbe, probe};
 use crate::common::format::shell_word;
-use crate::common::{CliError, Out, confirm, wait_until};
+use crate::common::{CliError, Out, confirm, failed, wait_until};
 use crate::machine::checks::refused;
 use crate::machine::install::POLL;
 use crate::machine::layout::{BACKUP_ENV, BACKUPS, CA, CONTROLLER_DATA, CONTROLLER_USER, Layout, set_aside};
@@ -108,7 +108,7 @@ impl ThisMachine {
             services::disable(Service::Controller).await?;
         }
         if probe(self.machine.address).await == ControllerProbe::Running {
-            return Err(CliError::Failed("this machine's controller is running; stop it first".to_owned()));
+            return Err(failed!("this machine's controller is running; stop it first"));
         }
         self.layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))
     }
@@ -136,7 +136,7 @@ impl ThisMachine {
         }
         let listens = async || match probe(self.machine.address).await {
             ControllerProbe::Running => Ok(()),
-            _ => Err(CliError::Failed(format!("no controller listens at {}", self.machine.url()))),
+            _ => Err(failed!("no controller listens at {}", self.machine.url())),
         };
         wait_until(POLL, START_TIMEOUT, listens).await
     }

@@ -16,7 +16,7 @@ mod witness;
 
 use crate::common::format::key;
 use crate::common::interrupt::Signals;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed, usage};
 use clap::{Args, ValueEnum};
 use decisions::{Decisions, Event, RunAction, code_of, is_stop};
 use guarded::{Guarded, UnarmedGuard};
@@ -155,9 +155,7 @@ impl RunArgs {
 
 pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<ExitCode, CliError> {
     if args.containment == Some(Contain::Init) && !is_init() {
-        return Err(CliError::Usage(
-            "--containment init needs `holdfast run` to be PID 1 of a container".to_owned(),
-        ));
+        return Err(usage!("--containment init needs `holdfast run` to be PID 1 of a container"));
     }
     let mut signals = catch_forwarded()?;
     let guard = UnarmedGuard::start(&args.name).map_err(guard_not_started)?;
@@ -195,9 +193,9 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         None => {}
     }
     if matches!(held, Ok(Left::Unkillable)) {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "a process of the command does not end after SIGKILL, so {shown} is not released; it is renewed no more and expires"
-        )));
+        ));
     }
     let mut fatal_signal = decisions.fatal_signal();
     // Skip `--min-hold` if the command could not be executed, so that another machine can run it.
@@ -233,11 +231,11 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     held?;
     let exit_code = decisions.exit_code();
     match (decisions.not_started, decisions.uncontained) {
-        (Some(_), Some(problem)) if !args.unguarded => Err(CliError::Failed(format!(
+        (Some(_), Some(problem)) if !args.unguarded => Err(failed!(
             "not started, because nothing here can hold all processes of the command together: {problem}. Run it as root, allow \
              ptrace or user namespaces, let the service manager hand over a control group (systemd: Delegate=yes), or give --unguarded"
-        ))),
-        (Some(problem), _) => Err(CliError::Failed(format!("not started: {problem}"))),
+        )),
+        (Some(problem), _) => Err(failed!("not started: {problem}")),
         (None, _) => Ok(fatal_signal.map_or(ExitCode::from(exit_code), reraise_signal)),
     }
 }

@@ -4,7 +4,7 @@ use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
 use crate::common::local_files::{parent_dir, partial_file, persist};
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, interrupt, progress};
+use crate::common::{CliError, Out, failed, interrupt, progress, usage};
 use holdfast_api::lineage::{self, StoreClaim};
 use holdfast_backup::{Reader, Summary};
 use holdfast_files::{FilesError, Store};
@@ -16,7 +16,7 @@ use tempfile::NamedTempFile;
 pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out) -> Result<(), CliError> {
     // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if is_standard_stream(target) || target.symlink_metadata().is_ok_and(|about| !about.is_file()) {
-        return Err(CliError::Usage(format!("{} is not a regular file", target.display())));
+        return Err(usage!("{} is not a regular file", target.display()));
     }
     let store = open_external(url)?;
     let dir = parent_dir(target);
@@ -25,11 +25,11 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
     let mut fetched =
         interrupt::signals()?.abort(fetch, "interrupted: no backup was fetched").await?.into_iter();
     let partial = fetched.next().ok_or_else(|| {
-        CliError::Failed(format!(
+        failed!(
             "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",
             store.url(),
             at_ms.map(|ms| format!(" made by {}", time(ms))).unwrap_or_default()
-        ))
+        )
     })?;
     let summary = check(partial.path())?;
     let earlier = fetched.filter_map(|file| check(file.path()).ok());

@@ -9,7 +9,9 @@ mod retention;
 
 use crate::common::format::{clean, duration, time};
 use crate::common::local_files::{parent_dir, partial_file, persist};
-use crate::common::{CliError, Out, ask_value, confirm, fields, interrupt, progress, sibling_program};
+use crate::common::{
+    CliError, Out, ask_value, confirm, failed, fields, interrupt, progress, sibling_program, usage,
+};
 use crate::help::RESTORES;
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::args::DirArgs;
@@ -169,7 +171,7 @@ fn is_standard_stream(file: &Path) -> bool {
 
 fn stdin() -> Result<impl Read, CliError> {
     if std::io::stdin().is_terminal() {
-        return Err(CliError::Usage("standard input is a terminal: redirect a backup into it".to_owned()));
+        return Err(usage!("standard input is a terminal: redirect a backup into it"));
     }
     Ok(std::io::stdin())
 }
@@ -195,7 +197,7 @@ async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
     let bar = progress::bytes("saving", None);
     while let Some(bytes) = stream.next().await? {
         // Avoid `CliError::Io`, which would treat a closed pipe as success.
-        out.bytes(&bytes).map_err(|error| CliError::Failed(format!("the backup is incomplete: {error}")))?;
+        out.bytes(&bytes).map_err(|error| failed!("the backup is incomplete: {error}"))?;
         bar.inc(bytes.len() as u64);
         // A write fails if the checker has found damage and stopped reading. That is reported below.
         if to_checker.write_all(&bytes).is_err() {
@@ -203,14 +205,14 @@ async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
         }
     }
     drop((bar, to_checker));
-    let checked = checker.await.map_err(|error| CliError::Failed(format!("checking the backup: {error}")))?;
+    let checked = checker.await.map_err(|error| failed!("checking the backup: {error}"))?;
     let summary = checked.map_err(|error| damaged(stream.url(), error))?;
     out.note(&saved("standard output", &summary));
     Ok(())
 }
 
 fn damaged(url: &str, error: impl Display) -> CliError {
-    CliError::Failed(format!("the backup from {url} is damaged, try again: {error}"))
+    failed!("the backup from {url} is damaged, try again: {error}")
 }
 
 fn saved(target: impl Display, summary: &Summary) -> String {
@@ -224,10 +226,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
     // Refuse devices, pipes and links such as `/dev/stdout`, which the rename would replace.
     let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
     if !is_rotated && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
-        return Err(CliError::Usage(format!(
-            "{} is not a regular file; - writes to standard output",
-            target.display()
-        )));
+        return Err(usage!("{} is not a regular file; - writes to standard output", target.display()));
     }
     let signals = interrupt::signals()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
@@ -286,7 +285,7 @@ pub(crate) fn check(file: &Path) -> Result<Summary, CliError> {
 fn check_source(name: impl Display, source: impl Read, bytes: Option<u64>) -> Result<Summary, CliError> {
     let bar = progress::bytes("checking", bytes);
     inspect(BufReader::with_capacity(READ_BYTES, bar.wrap_read(source)))
-        .map_err(|error| CliError::Failed(format!("{name}: {error}")))
+        .map_err(|error| failed!("{name}: {error}"))
 }
 
 /// Spools standard input to an anonymous file and checks it, because a restore reads its backup twice. The
@@ -378,7 +377,7 @@ async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
 /// Runs `holdfast-controller restore`, and returns its standard output, which is JSON with `--json`.
 pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8>, CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
-        return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
+        return Err(usage!("--advertise-peer HOST:PORT is required"));
     }
     // Verify the backup before starting the controller, so that damage gets this program's error message.
     let (file, input, summary) = if is_standard_stream(&args.file) {
@@ -424,9 +423,7 @@ pub(crate) async fn make_data_dir(args: RestoreArgs, out: &Out) -> Result<Vec<u8
     let problem = said.trim().trim_start_matches("holdfast-controller: ").to_owned();
     match output.status.code() {
         Some(2) => Err(CliError::Usage(problem)),
-        _ if problem.is_empty() => {
-            Err(CliError::Failed(format!("the restore failed with {}", output.status)))
-        }
+        _ if problem.is_empty() => Err(failed!("the restore failed with {}", output.status)),
         _ => Err(CliError::Failed(problem)),
     }
 }

@@ -4,7 +4,7 @@ use super::file::TemplateFile;
 use super::risks;
 use crate::commands::files::store::{Access, with_bar};
 use crate::common::format::{clean, count, first_few};
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, failed, progress};
 use holdfast_api::code::{CODE_NAMESPACE, CodeUpload};
 use holdfast_api::files::{SaveId, SaveKind};
 use holdfast_api::files_record::SaveFormat;
@@ -172,14 +172,11 @@ async fn upload(
     let progress = Progress::default();
     let saving = Box::pin(key.save_code(source, new, &progress));
     let saved = with_bar("uploading", total, || progress.done(), saving).await.map_err(|error| {
-        CliError::Failed(format!(
-            "the upload has failed, so {name} is unchanged: {}",
-            clean(&error.to_string())
-        ))
+        failed!("the upload has failed, so {name} is unchanged: {}", clean(&error.to_string()))
     })?;
     let Some(save) = saved else {
         out.note("the code is the same as in the last upload");
-        return new.parent.ok_or_else(|| CliError::Failed("the upload has written no save".to_owned()));
+        return new.parent.ok_or_else(|| failed!("the upload has written no save"));
     };
     progress::until("committing", client.commit_code(name, save)).await?;
     out.note(&format!("uploaded {} for the code {}", HumanBytes(store.stats().uploaded_bytes), save.id));

@@ -1,7 +1,7 @@
 //! Asks the drones to download a version's code before any key is stopped for that version.
 
 use crate::common::format::{clean, count, duration, first_few};
-use crate::common::{CliError, Out, progress};
+use crate::common::{CliError, Out, failed, progress};
 use crate::rollout::RETRY;
 use holdfast_api::code::CodeFetch;
 use holdfast_api::templates::TemplateConfig;
@@ -50,10 +50,10 @@ pub(super) async fn run(
         (false, true) => out.note(&format!("the code is on {ready}")),
         (false, false) => out.note(&format!("warning: the code is on {ready}, but not on {lacking}")),
         (true, false) => {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "no drone could fetch the code, so {name} is unchanged and no key was stopped: {lacking}\n\
                  If the code is damaged in the store, deploy it with `--code DIR --upload-all`."
-            )));
+            ));
         }
     }
     Ok(())

@@ -1,5 +1,5 @@
 use crate::common::format::{count, named};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed};
 use crate::rollout::{Restarter, StartTimeout};
 use holdfast_api::KeyConfig;
 use holdfast_client::Client;
@@ -30,9 +30,9 @@ pub(crate) async fn run(client: &Client, args: RetryArgs, out: &Out) -> Result<(
             let key = KeyConfig { name: key, namespace, tag: String::new() };
             let not_pinned = || {
                 let key = named(&key);
-                CliError::Failed(format!(
+                failed!(
                     "{key} is not pinned to another version; `holdfast templates history {name}` lists the keys that are"
-                ))
+                )
             };
             vec![restarter.pin_of(&key).await?.ok_or_else(not_pinned)?]
         }
@@ -47,5 +47,5 @@ pub(crate) async fn run(client: &Client, args: RetryArgs, out: &Out) -> Result<(
     if failures.is_empty() {
         return out.result(&json!({ "name": name, "version": version, "moved": moved }), &(text + &report));
     }
-    Err(CliError::Failed(format!("{text}\n{}{report}", failures.join("\n"))))
+    Err(failed!("{text}\n{}{report}", failures.join("\n")))
 }

@@ -6,7 +6,7 @@
 use super::prefetch;
 use crate::commands::keys::kept::state;
 use crate::common::format::{cause, clean, count, named};
-use crate::common::{CliError, Out, cluster_now};
+use crate::common::{CliError, Out, cluster_now, failed};
 use crate::rollout::decisions::{TemplateKey, is_broken, key_id, keys_of, suspect_versions};
 use crate::rollout::many_keys::{Setback, WatchMode};
 use crate::rollout::{POLL, Restarted, Restarter};
@@ -133,9 +133,7 @@ fn skip_pinned(history: &TemplateHistory, kept: &KeptKeys, failing: &mut Failing
 
 /// Builds the error for reaching `--timeout`, which never causes a rollback.
 fn too_slow(why: &str) -> CliError {
-    CliError::Failed(format!(
-        "{why}\nNo further key is restarted. See `holdfast keys kept`, or wait longer with --timeout."
-    ))
+    failed!("{why}\nNo further key is restarted. See `holdfast keys kept`, or wait longer with --timeout.")
 }
 
 impl KeptKeys {
@@ -212,7 +210,7 @@ async fn report(
         text += "\n`holdfast keys prevent-renewal` suspends a key that keeps failing.";
     }
     if ready == 0 && !failing.is_empty() {
-        return Err(CliError::Failed(format!("{text} `holdfast templates rollback {name}` goes back.")));
+        return Err(failed!("{text} `holdfast templates rollback {name}` goes back."));
     }
     let mut outdated = restarter.backends(None).await?;
     outdated.retain(|backend| {

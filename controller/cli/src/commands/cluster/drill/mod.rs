@@ -22,7 +22,7 @@ use super::args::DrillArgs;
 use super::status;
 use crate::commands::run::{self, signals::catch_forwarded};
 use crate::common::format::{clean, or_dash, time_left};
-use crate::common::{CliError, Out, lock_request};
+use crate::common::{CliError, Out, failed, lock_request};
 use evidence::Evidence;
 use held_keys::{HeldKeys, TRACKED_KEYS_MAX};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -45,9 +45,9 @@ pub(super) async fn run(
     if !status.serving || (args.watch_ms.is_none() && !status.handover_obstacles.is_empty()) {
         let obstacles =
             String::from_iter(status.handover_obstacles.iter().map(|it| format!("\n- {}", clean(it))));
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "the drill does not move the leader of a degraded cluster, and has done nothing:{obstacles}"
-        )));
+        ));
     }
     for problem in &status.problems {
         out.note(&format!("warning: {}", clean(problem)));
@@ -62,8 +62,8 @@ pub(super) async fn run(
     };
     tokio::select! {
         ended = drill(client, urls, args, interrupted, out) => ended,
-        () = second_signal => Err(CliError::Failed(
-            "the drill has not cleaned up: its locks will expire, and the leader may have changed".to_owned(),
+        () = second_signal => Err(failed!(
+            "the drill has not cleaned up: its locks will expire, and the leader may have changed"
         )),
     }
 }
@@ -96,7 +96,7 @@ async fn drill(
     let ended = tokio::select! {
         ended = steps.run(&criteria.baseline, args.watch_ms) => ended,
         () = Workload::new(client, &recorder).run(lease, &holder, watch_from) => {
-            Err(CliError::Failed("its workload stopped".to_owned()))
+            Err(failed!("its workload stopped"))
         }
     };
     recorder.record(|seen, now_ms| seen.finish(now_ms, ended.err().map(|error| error.to_string())));
@@ -138,7 +138,7 @@ async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, Cl
                 let left = time_left(key.expires_in_ms);
                 format!(" as {}. If it was killed, its lock expires in {left}", clean(&or_dash(key.holder)))
             });
-            Err(CliError::Failed(format!("another drill is running{}", other.unwrap_or_default())))
+            Err(failed!("another drill is running{}", other.unwrap_or_default()))
         }
         lease => Ok(lease?),
     }
@@ -167,5 +167,5 @@ fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), Cli
         Grade::Inconclusive => "is inconclusive",
         Grade::Failed => "has failed",
     };
-    Err(CliError::Failed(format!("the drill {outcome}: {}", report.worst_checks())))
+    Err(failed!("the drill {outcome}: {}", report.worst_checks()))
 }

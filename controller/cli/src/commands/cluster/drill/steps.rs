@@ -5,7 +5,7 @@ use super::verdict::voters;
 use super::workload::{DRILL_LOCK, Recorder, STEP};
 use crate::commands::cluster::{status, transfer::transfer};
 use crate::common::format::duration;
-use crate::common::{CliError, wait_until};
+use crate::common::{CliError, failed, wait_until};
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::reach::{Reach, ReachVerdict};
 use holdfast_api::{ApiErrorKind, ControllerUrl};
@@ -141,10 +141,10 @@ impl Steps<'_> {
         let serves = |seen: &Evidence| progress(seen).iter().zip(&needed).all(|(now, needed)| now >= needed);
         if !self.wait_for(|seen| serves(seen) || seen.has_own_violation()).await? {
             let waited = duration(self.client.options().deadline_ms);
-            return Err(CliError::Failed(format!("the cluster did not serve its locks within {waited}")));
+            return Err(failed!("the cluster did not serve its locks within {waited}"));
         }
         if self.recorder.evidence().has_own_violation() {
-            return Err(CliError::Failed("another check failed".to_owned()));
+            return Err(failed!("another check failed"));
         }
         Ok(())
     }
@@ -163,7 +163,7 @@ impl Steps<'_> {
         let mut interrupted = self.interrupted.clone();
         tokio::select! {
             biased;
-            _ = interrupted.wait_for(|it| *it) => Err(CliError::Failed("it was interrupted".to_owned())),
+            _ = interrupted.wait_for(|it| *it) => Err(failed!("it was interrupted")),
             done = work => Ok(done),
         }
     }

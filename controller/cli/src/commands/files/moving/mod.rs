@@ -12,7 +12,7 @@ use super::source::{self, SourceKey, SourceStore, verified};
 use super::store::{self, Access};
 use crate::common::format::{clean, count, first_few, key, word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, confirm, interrupt, progress};
+use crate::common::{CliError, Out, confirm, failed, interrupt, progress};
 use futures::{StreamExt, TryStreamExt};
 use holdfast_api::TerminationKind;
 use holdfast_api::files::{FilesInfo, FilesState, FilesStoreInfo, Save, SaveId};
@@ -68,7 +68,7 @@ pub(super) async fn run(
         && target.owner().await? != Owner::Nobody
         && target.backup_retention().await?.is_some()
     {
-        return Err(CliError::Failed(format!("{} is a backup; name an unused store", target.url())));
+        return Err(failed!("{} is a backup; name an unused store", target.url()));
     }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
@@ -147,11 +147,11 @@ async fn until_given_up(
 ) -> CliError {
     next_signal().await;
     if !is_half_done.load(Ordering::Relaxed) {
-        return CliError::Failed("interrupted before any key was switched".to_owned());
+        return failed!("interrupted before any key was switched");
     }
     out.note("keys are being switched, so the move continues; press Ctrl-C to leave it half done");
     while next_signal().await != SIGINT {}
-    CliError::Failed("interrupted: keys that have moved cannot start until this is run again".to_owned())
+    failed!("interrupted: keys that have moved cannot start until this is run again")
 }
 
 /// The saves that this run has already copied with their history, as (namespace, name, save).
@@ -167,13 +167,13 @@ impl Mover<'_> {
             let moved = self.move_keys(&records, present).await?;
             return Ok((moved, next_steps(self.source.store.url(), self.target.url())));
         }
-        Err(CliError::Failed(format!(
+        Err(failed!(
             "the saves of {} are copied to {}, but no key was switched:{obstacles}\nDrain each drone with `holdfast drones drain NAME \
              --deadline 0s`, and run this command again once its backends have ended. It then copies only what is new.\n\
              After `holdfast init`, run it with --yes as root on a controller's machine instead, where it does all that by itself.",
             count(present.len() as u64, "key"),
             self.target.url()
-        )))
+        ))
     }
 
     /// Stops the keys, then points them and the machines at the target store. Leaves the drones drained.
@@ -221,10 +221,10 @@ impl Mover<'_> {
             if busy.len() < fewest.0 {
                 fewest = (busy.len(), Instant::now());
             } else if fewest.1.elapsed() > STOP_TIMEOUT {
-                return Err(CliError::Failed(format!(
+                return Err(failed!(
                     "some keys do not stop; see `holdfast files show`, and run this command again:{}",
                     obstacles(&busy, &[])
-                )));
+                ));
             }
             let running = futures::stream::iter(busy.iter().filter(|it| it.state == FilesState::Running));
             // Ignore errors: the backend may already have exited, and the next poll retries.
@@ -362,9 +362,7 @@ impl Mover<'_> {
         };
         let problems = self.client.move_files(&request).await?.problems;
         if problems.len() != keys.len() {
-            return Err(CliError::Failed(
-                "the controller's response does not cover each key of the move".to_owned(),
-            ));
+            return Err(failed!("the controller's response does not cover each key of the move"));
         }
         Ok(problems)
     }
@@ -382,18 +380,18 @@ async fn claim(
     let url = target.url();
     let owner = target.owner().await?;
     let Some(epoch) = target_epoch(&owner, &source.cluster_id, source.epoch, &earlier, url, stores) else {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "another cluster has claimed {url}, in epoch {}; name an unused store",
             owner.epoch()
-        )));
+        ));
     };
     if epoch != owner.epoch() {
         let open = open_keys(records, url);
         if !open.is_empty() {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "{url} needs a new epoch, which would stop the saves of the keys that use it: {}. Drain its drones first",
                 first_few(&with_states(&open))
-            )));
+            ));
         }
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;

@@ -10,7 +10,7 @@ use super::store::{self, Access};
 use crate::commands::cluster::retry_until_done;
 use crate::common::format::clean;
 use crate::common::stores::open_external;
-use crate::common::{CliError, Out, confirm};
+use crate::common::{CliError, Out, confirm, failed, usage};
 use holdfast_api::files::{FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
@@ -34,14 +34,10 @@ pub(super) async fn run(
     let named = store::normal_url(files_store.as_deref())?;
     let backup = from.as_deref().map(open_external).transpose()?;
     if backup.is_some() && !accept_loss {
-        return Err(CliError::Usage(
-            "--from needs --accept-loss, because a backup lacks what was saved after it".to_owned(),
-        ));
+        return Err(usage!("--from needs --accept-loss, because a backup lacks what was saved after it"));
     }
     if let Some(url) = named.as_deref().filter(|url| backup.is_some() && *url != CLUSTER_STORE) {
-        return Err(CliError::Usage(format!(
-            "--from copies only into {CLUSTER_STORE}, but the store is {url}"
-        )));
+        return Err(usage!("--from copies only into {CLUSTER_STORE}, but the store is {url}"));
     }
     let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
     let ask = || confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out);
@@ -57,10 +53,9 @@ pub(super) async fn run(
         mixed.iter().for_each(|text| out.note(text));
         damaged.iter().for_each(|key| out.note(&key.text));
         if damaged.iter().any(|key| !key.has_earlier_save) {
-            return Err(CliError::Failed(
+            return Err(failed!(
                 "cannot copy those keys, so the store is not taken over. The others are copied: run this command \
                  without --from to go on"
-                    .to_owned(),
             ));
         }
     }
@@ -126,11 +121,11 @@ pub(crate) fn take_over_hint(store: &FilesStoreInfo) -> String {
 /// record another cluster as its owner, and the copied saves would be ignored.
 async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "this cluster already owns {CLUSTER_STORE}, and --from is for one that was just restored. To bring single keys back, \
              use `holdfast files restore KEY --from {}`",
             backup.url()
-        )));
+        ));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::args::RestoreArgs;
 use super::first::RestoredCluster;
 use super::this_machine::ThisMachine;
 use super::{state, stores};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed};
 use crate::machine::agent::noted_max_ttl_ms;
 use crate::machine::archive;
 use crate::machine::layout::{BACKUPS, Layout};
@@ -34,10 +34,9 @@ pub(super) async fn run(
     let scratch = ScratchDir::new()?;
     let layout = scratch_layout(installed, args.settings.as_deref(), scratch.path()).await?;
     let machine = Machine::read(&layout)?.ok_or_else(|| {
-        CliError::Failed(
+        failed!(
             "this machine is not part of a cluster; pass --settings with the archive from `holdfast machines \
              save-settings`"
-                .to_owned(),
         )
     })?;
     let here = ThisMachine::unchanged(layout, machine, args, options, *out)?;
@@ -66,9 +65,7 @@ pub(super) async fn run(
     if verdict.usable {
         printed
     } else {
-        Err(CliError::Failed(
-            "the rehearsal has failed: a restore would not bring everything back".to_owned(),
-        ))
+        Err(failed!("the rehearsal has failed: a restore would not bring everything back"))
     }
 }
 

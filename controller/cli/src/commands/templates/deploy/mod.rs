@@ -10,7 +10,7 @@ use super::code::{CODE_FIELD, VersionArgs};
 use super::{prefetch, risks};
 use crate::commands::files::store::Access;
 use crate::common::format::named;
-use crate::common::{CliError, Out, confirm};
+use crate::common::{CliError, Out, confirm, failed};
 use crate::rollout::decisions::TemplateKey;
 use crate::rollout::many_keys::WatchMode;
 use crate::rollout::{Restarter, StartTimeout};
@@ -206,7 +206,7 @@ async fn with_advice(restarter: &Restarter<'_>, error: CliError, files: Option<T
     if let (CliError::Failed(text), Some(mut files)) = (&error, files)
         && let Some(advice) = files.advice(restarter).await
     {
-        return CliError::Failed(format!("{text}\n{advice}"));
+        return failed!("{text}\n{advice}");
     }
     error
 }
@@ -217,10 +217,10 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
         && target.state != TemplateVersionState::Released
         && !args.force
     {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "version {} has failed or was never released: see `holdfast templates history`, and add --force to use it",
             target.version
-        )));
+        ));
     }
     let restarter = Restarter::new(client, &args.name, args.timeout.timeout_ms, out);
     if args.to.is_none() && history.trial.is_some() && client.withdraw_trial(&args.name).await? {
@@ -253,10 +253,10 @@ pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) ->
     request.to = args.to;
     client.roll_back_template(&args.name, &request).await?;
     spread(&restarter, Change::RolledBack).await.map_err(|error| match error {
-        CliError::Failed(text) => CliError::Failed(format!(
+        CliError::Failed(text) => failed!(
             "{text}\nNew keys get the restored version. `holdfast templates rollback {} --to {} --force` undoes this rollback.",
             args.name, history.current
-        )),
+        ),
         other => other,
     })
 }
@@ -317,7 +317,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
     let text = format!("version {version} of {name} is {outcome} {}", rollout.summary());
     if let Some(setback) = rollout.stopped_by.as_ref().filter(|_| !is_rollback) {
         let error = restarter.give_up(version, previous, setback).await;
-        let error = CliError::Failed(format!("{error}{}", restarter.pinned_report().await));
+        let error = failed!("{error}{}", restarter.pinned_report().await);
         let files = setback.backend.as_ref().map(|ended| TrialFiles::new(ended.key.clone(), version));
         return Err(with_advice(restarter, error, files).await);
     }

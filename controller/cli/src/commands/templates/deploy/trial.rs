@@ -2,7 +2,7 @@
 
 use super::files::TrialFiles;
 use crate::common::format::{cause, clean, duration, named};
-use crate::common::{CliError, progress};
+use crate::common::{CliError, failed, progress};
 use crate::rollout::decisions::{TemplateKey, key_id};
 use crate::rollout::{RETRY, Restarted, Restarter, STARTS_MAX};
 use holdfast_api::http::BackendInfo;
@@ -70,9 +70,9 @@ pub(super) async fn run(
         let Some(verdict) = verdict(restarter, &key, &trial, files).await? else {
             if let Some(why) = harm(restarter, &key, files).await? {
                 let old = history.current;
-                return Err(CliError::Failed(format!(
+                return Err(failed!(
                     "version {version} of {name} is withdrawn, and version {old} is still current: {why}"
-                )));
+                ));
             }
             out.note(&format!(
                 "{named} has not run it: no drone has room for it, its files were not saved in time, or that key fails with both versions"
@@ -83,9 +83,7 @@ pub(super) async fn run(
             return Ok(TrialOutcome::Released);
         }
         let Some(id) = verdict.backend else {
-            return Err(CliError::Failed(format!(
-                "version {version} of {name} was withdrawn or replaced by someone else"
-            )));
+            return Err(failed!("version {version} of {name} was withdrawn or replaced by someone else"));
         };
         // Report the first failure, since later ones may result from damage that it did to the files.
         let first = failures(restarter, &key, version).await?.into_iter().min_by_key(|it| it.fencing_token);
@@ -96,10 +94,10 @@ pub(super) async fn run(
         let failed = format!("version {version} of {name} has failed its trial: {why}");
         let old = match restarter.pin_of(&key.key).await? {
             Some(pin) if pin.version == version => {
-                return Err(CliError::Failed(format!(
+                return Err(failed!(
                     "{failed}\nVersion {} is still current, and no other key got the new one.",
                     history.current
-                )));
+                ));
             }
             pin => pin.map_or(history.current, |pin| pin.version),
         };
@@ -130,12 +128,12 @@ pub(super) async fn run(
                 cause(&ended)
             ),
         };
-        return Err(CliError::Failed(format!("{failed}\n{end}")));
+        return Err(failed!("{failed}\n{end}"));
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "no key could try the new version of {name}, so version {} is still current. --try-key names another key.",
         history.current
-    )))
+    ))
 }
 
 /// Starts a key with a template's only version, which has no trial, since there is nothing to go back to.
@@ -147,8 +145,7 @@ pub(super) async fn try_first_version(
 ) -> Result<(), CliError> {
     let Restarter { client, name, out, .. } = restarter;
     let named = named(key);
-    let failed =
-        |why: &str| Err(CliError::Failed(format!("version {version} of {name} is stored, but {why}")));
+    let failed = |why: &str| Err(failed!("version {version} of {name} is stored, but {why}"));
     if client
         .get_key(&key.name, &key.namespace)
         .await
@@ -284,10 +281,10 @@ async fn verdict(
         if began.elapsed().as_millis() > u128::from(limit_ms) && client.withdraw_trial(name).await? {
             let key = named(key);
             let waited = duration(limit_ms);
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "version {version} of {name} is withdrawn, because {key} has not passed after {waited}: {state}\n\
                  `holdfast keys restart` starts that key again."
-            )));
+            ));
         }
         tokio::time::sleep(RETRY).await;
     }

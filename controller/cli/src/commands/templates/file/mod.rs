@@ -9,7 +9,7 @@ mod units;
 
 use crate::common::format::clean;
 use crate::common::local_files::read_file_or_stdin;
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, usage};
 use field::{FieldPath, Problem};
 use holdfast_api::ApiErrorKind::{InvalidRequest, NoClusterProvided};
 use holdfast_client::ClientError;
@@ -32,13 +32,13 @@ impl TemplateFile {
     pub(super) fn read(path: &Path) -> Result<Self, CliError> {
         if path.is_dir() {
             let path = path.display();
-            return Err(CliError::Usage(format!(
+            return Err(usage!(
                 "{path} is a directory, not a template. Write a template with `holdfast templates new`, and upload \
                  the directory with --code {path}"
-            )));
+            ));
         }
         let (name, text) = read_file_or_stdin(path);
-        let text = text.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
+        let text = text.map_err(|error| usage!("{name}: {error}"))?;
         Self::parse(&name, &text)
     }
 
