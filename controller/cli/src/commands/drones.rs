@@ -282,7 +282,7 @@ fn row(drone: &DroneInfo) -> Vec<Cell> {
         Cell::Maybe("POOL", drone.pool.clone()),
         Cell::Left("STATE", state(drone).to_owned()),
         Cell::Right("BACKENDS", drone.backend_count.to_string()),
-        Cell::Maybe("MEMORY", drone.memory_bytes.map(memory).unwrap_or_default()),
+        Cell::Maybe("MEMORY", drone.memory_bytes.map_or_default(memory)),
         Cell::Right("HEARD", heard.unwrap_or_else(|| "never".to_owned())),
         Cell::Maybe("CLOCK", clock(drone)),
         Cell::Left("VERSION", drone.version.clone()),

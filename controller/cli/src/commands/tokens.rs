@@ -91,10 +91,7 @@ fn row(token: &AccessTokenInfo, clock: &Clock) -> Vec<Cell> {
     vec![
         Cell::Left("NAME", clean(&token.name)),
         Cell::Left("ROLE", role.as_str().to_owned()),
-        Cell::Maybe(
-            "FOR",
-            drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
-        ),
+        Cell::Maybe("FOR", drone.as_ref().or(namespace.as_ref()).map_or_default(|only| clean(only))),
         Cell::Maybe("TEMPLATES", token.templates.as_deref().unwrap_or_default().join(",")),
         Cell::Left("CREATED", clock.time(token.created_at)),
         Cell::Right("EXPIRES IN", token.expires_in_ms.map_or_else(|| "never".to_owned(), duration)),

@@ -326,13 +326,13 @@ fn shown(status: &Status) -> String {
         ("leader", leader),
         ("term", view.term.to_string()),
         ("cluster time", time(view.cluster_time)),
-        ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
-        ("max ttl", view.max_ttl_ms.map(duration).unwrap_or_default()),
+        ("lease", view.lease.map_or_default(|lease| lease.to_string())),
+        ("max ttl", view.max_ttl_ms.map_or_default(duration)),
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
         ("replicas", agreement(&view.checksum_agreement)),
-        ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
-        ("isolation", drones.as_deref().map(isolation).unwrap_or_default()),
-        ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
+        ("drones", drones.as_deref().map_or_default(drone_counts)),
+        ("isolation", drones.as_deref().map_or_default(isolation)),
+        ("round trips", measured_by.map_or_default(|id| format!("from member {id}"))),
     ]);
     format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
 }

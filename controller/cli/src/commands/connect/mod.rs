@@ -140,7 +140,7 @@ fn shown(response: &ConnectResponse, clock: &Clock) -> String {
         ("fencing token", response.fencing_token.to_string()),
         ("url", clean(&response.url)),
         ("key url", text(&response.key_url)),
-        ("key url until", response.key_url_expires_at.map(|at| clock.time(at)).unwrap_or_default()),
+        ("key url until", response.key_url_expires_at.map_or_default(|at| clock.time(at))),
         ("status url", clean(&response.status_url)),
         ("drone", text(&response.drone)),
     ])

@@ -135,7 +135,7 @@ fn stop_family(
     loop {
         let mut found_more = false;
         let all = processes::lineage()?;
-        let mut family = root.map_or_else(Vec::new, |root| processes::descendants(&all, root));
+        let mut family = root.map_or_default(|root| processes::descendants(&all, root));
         family.extend(all.iter().filter(|it| data_dir.is_some_and(|dir| is_backend_in(dir, it.pid))));
         for process in family {
             let Entry::Vacant(entry) = handles.entry(process.pid) else { continue };

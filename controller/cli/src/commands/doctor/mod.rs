@@ -131,7 +131,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bo
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
     let health = client.verdict_at(url.as_str()).await;
-    for problem in health.map(|health| [health.problems, health.notes].concat()).unwrap_or_default() {
+    for problem in health.map_or_default(|health| [health.problems, health.notes].concat()) {
         let (grade, what) = match problem.known_kind() {
             Some(FindingKind::MachineProblem) => (Grade::Fail, "machine"),
             Some(FindingKind::VisitsFailing | FindingKind::DroneUnreachable) => (Grade::Fail, "visitors"),

@@ -178,7 +178,7 @@ async fn copy_keys(
     let copy = async |key: &SourceKey| {
         let Some(save) = source.last_save(key).await? else { return Ok(None) };
         let record = records.get(&(&key.namespace, &key.name));
-        let checkpoints = record.map(|record| checkpoints_to_copy(record)).unwrap_or_default();
+        let checkpoints = record.map_or_default(|record| checkpoints_to_copy(record));
         let files = key.files_in(target);
         source.with_latest(key, save, |save| run.copy(&files, save, &checkpoints)).await
     };

@@ -52,7 +52,7 @@ pub(super) async fn save(
 ) -> Result<(), CliError> {
     let request = FilesRequest::new(&of.name, &of.namespace).with_checkpoint(name);
     let info = save_completely(client, &request, wait_ms).await?;
-    let save = info.checkpoints.get(name).map(|save| format!(": {}", described(save))).unwrap_or_default();
+    let save = info.checkpoints.get(name).map_or_default(|save| format!(": {}", described(save)));
     out.result(&info, &format!("the files of {of} are saved as {name}{save}"))
 }
 

@@ -276,6 +276,6 @@ fn explained(error: ClientError) -> CliError {
 
 fn report(info: &FilesInfo, what: &str, out: &Out) -> Result<(), CliError> {
     let head = if info.state == FilesState::Deleted { None } else { info.head };
-    let head = head.map(|head| format!("; the last save is {}", saves::described(&head))).unwrap_or_default();
+    let head = head.map_or_default(|head| format!("; the last save is {}", saves::described(&head)));
     out.result(info, &format!("the files of {} are {what}{head}", key(&info.namespace, &info.name)))
 }

@@ -46,7 +46,7 @@ fn backup_row(backup: &BackupStatus) -> Vec<Cell> {
     vec![
         Cell::Left("BACKUP", backup.target.clone()),
         Cell::Left("LAST GOOD", last),
-        Cell::Maybe("KEEPS", backup.keep_ms.map(duration).unwrap_or_default()),
+        Cell::Maybe("KEEPS", backup.keep_ms.map_or_default(duration)),
         Cell::Left("RESULT", result),
     ]
 }

@@ -31,8 +31,9 @@ pub(super) fn row(info: &FilesInfo) -> Vec<Cell> {
 fn age(info: &FilesInfo) -> String {
     let head =
         if info.state == FilesState::Running { info.head.filter(|head| head.as_of_ms > 0) } else { None };
-    head.map(|head| format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms)))))
-        .unwrap_or_default()
+    head.map_or_default(|head| {
+        format!(", {} ago", duration(WallTime::now().ms_since(WallTime::from_ms(head.as_of_ms))))
+    })
 }
 
 /// Returns the checkpoints that have a name, skipping those listed only under their id.
@@ -63,12 +64,12 @@ pub(crate) fn state_fields(
     info: &FilesInfo,
     clock: &Clock,
 ) -> [(&'static str, String); 5] {
-    let problem = info.problem.as_ref().map(|problem| format!(": {problem}")).unwrap_or_default();
+    let problem = info.problem.as_ref().map_or_default(|problem| format!(": {problem}"));
     [
         (label, format!("{}{problem}", word(&info.state))),
         ("written on", info.drone.clone().unwrap_or_default()),
         ("last save", info.head.map_or_else(|| "none".to_owned(), |head| described(&head) + &age(info))),
-        info.loss.as_ref().map(|loss| loss_field(loss, clock)).unwrap_or_default(),
+        info.loss.as_ref().map_or_default(|loss| loss_field(loss, clock)),
         ("note", info.note.clone().unwrap_or_default()),
     ]
 }

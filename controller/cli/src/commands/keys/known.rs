@@ -20,8 +20,8 @@ pub(super) fn row(known: &KnownKey) -> Vec<Cell> {
         Cell::Left("STATE", state.to_owned()),
         Cell::Maybe("BACKEND", known.holder.clone().unwrap_or_default()),
         Cell::Maybe("KEPT WITH", known.kept.clone().unwrap_or_default()),
-        Cell::Maybe("SIZE", known.bytes.map(|bytes| HumanBytes(bytes).to_string()).unwrap_or_default()),
-        Cell::Maybe("ALARM", known.alarm.as_ref().map(|alarm| alarm.at.clone()).unwrap_or_default()),
+        Cell::Maybe("SIZE", known.bytes.map_or_default(|bytes| HumanBytes(bytes).to_string())),
+        Cell::Maybe("ALARM", known.alarm.as_ref().map_or_default(|alarm| alarm.at.clone())),
         Cell::Maybe("HOSTS", known.hosts.join(", ")),
         Cell::Maybe("CAUSE", known.failure.clone().unwrap_or_default()),
     ]

@@ -182,7 +182,7 @@ fn status_fields(status: &KeyStatus) -> [(&'static str, String); 5] {
     });
     [
         ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
-        ("version", status.pinned.as_ref().map(|pin| pin.describe()).unwrap_or_default()),
+        ("version", status.pinned.as_ref().map_or_default(|pin| pin.describe())),
         ("kept with", status.kept.clone().unwrap_or_default()),
         ("alarm", alarm.unwrap_or_default()),
         ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),
@@ -223,7 +223,7 @@ fn row(info: &KeyInfo) -> Vec<Cell> {
         Cell::Right("TOKEN", info.token.to_string()),
         Cell::Left("RENEWS", yes_no(info.allow_renew)),
         Cell::Right("EXPIRES IN", time_left(info.expires_in_ms)),
-        Cell::Maybe("TTL", info.ttl_ms.map(duration).unwrap_or_default()),
+        Cell::Maybe("TTL", info.ttl_ms.map_or_default(duration)),
         Cell::Maybe("TEMPLATE", started_from(info.template.as_deref(), info.template_version)),
     ]
 }
@@ -263,8 +263,8 @@ async fn watch(client: &Client, mut what: KeyWatch, out: &Out) -> Result<(), Cli
 
 fn line(event: &KeyEvent, clock: &Clock) -> String {
     let holder = event.backend.as_ref().or(event.holder.as_ref());
-    let by = holder.map_or_else(String::new, |holder| format!(" by {}", clean(holder)));
-    let until = event.expires_at.map_or_else(String::new, |at| format!(" until {}", clock.time(at)));
+    let by = holder.map_or_default(|holder| format!(" by {}", clean(holder)));
+    let until = event.expires_at.map_or_default(|at| format!(" until {}", clock.time(at)));
     let key = key(&event.namespace, &event.name);
     let kind = event.kind.as_str();
     format!("{}  {kind:8}  {key}{by}{until}  token {}", clock.time(event.time), event.token)
@@ -294,7 +294,7 @@ fn holder_fields(info: &KeyInfo, clock: &Clock) -> Vec<(&'static str, String)> {
                 _ => time_left(info.expires_in_ms),
             },
         ),
-        ("ttl", info.ttl_ms.map(duration).unwrap_or_default()),
+        ("ttl", info.ttl_ms.map_or_default(duration)),
     ]
 }
 

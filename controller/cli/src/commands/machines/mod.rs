@@ -158,7 +158,7 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
         (true, true) => " Key URLs that were requested with its command line stop working.",
     };
     if !yes {
-        let drone = machine.drone_state.as_ref().map_or_else(String::new, |state| {
+        let drone = machine.drone_state.as_ref().map_or_default(|state| {
             format!(" Its drone is {state}; backends that still run there end when their leases do, and their files are not saved.")
         });
         let loss = if accept_loss { " Saves that only its controller has are lost." } else { "" };

@@ -27,7 +27,7 @@ pub(super) async fn wait_for_certificates(
         let all: Vec<CertificateInfo> = client.list_certificates(None).try_collect().await?;
         let Some(name) = first_lacking(&all, old, new) else { return Ok(()) };
         let reason = all.iter().find(|it| it.name == name).and_then(|it| it.reason.as_deref());
-        let reason = reason.map(|why| format!(" ({})", clean(why))).unwrap_or_default();
+        let reason = reason.map_or_default(|why| format!(" ({})", clean(why)));
         Err(failed!(
             "URLs have not changed yet, since {name} has no certificate{reason}. Run this again once \
              `holdfast hosts certificate` has installed or lists one"

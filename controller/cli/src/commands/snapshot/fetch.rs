@@ -28,7 +28,7 @@ pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out)
         failed!(
             "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",
             store.url(),
-            at_ms.map(|ms| format!(" made by {}", time(ms))).unwrap_or_default()
+            at_ms.map_or_default(|ms| format!(" made by {}", time(ms)))
         )
     })?;
     let summary = check(partial.path())?;

@@ -19,8 +19,8 @@ pub(crate) async fn list(client: &Client, name: &str, out: &Out) -> Result<(), C
             Cell::Right("VERSION", stored.version.to_string()),
             Cell::Left("STATE", state),
             Cell::Maybe("NOTE", if stored.unproven { "has not worked yet" } else { "" }.to_owned()),
-            Cell::Maybe("STORED", stored.stored_at_ms.map(|at_ms| clock.time(at_ms)).unwrap_or_default()),
-            Cell::Maybe("CODE", code.map(|id| id.to_string()).unwrap_or_default()),
+            Cell::Maybe("STORED", stored.stored_at_ms.map_or_default(|at_ms| clock.time(at_ms))),
+            Cell::Maybe("CODE", code.map_or_default(|id| id.to_string())),
             Cell::Maybe(
                 "BACKEND",
                 trial.map_or(&stored.backend, |trial| &trial.backend).clone().unwrap_or_default(),

@@ -72,7 +72,7 @@ pub(crate) async fn fill(
     let damaged = filled.into_iter().filter_map(|(of, FilledKey { copied, damage, .. })| {
         let (id, why) = damage?;
         let key = key(&of.namespace, &of.name);
-        let instead = copied.map(|id| format!(", so the earlier save {id} is copied")).unwrap_or_default();
+        let instead = copied.map_or_default(|id| format!(", so the earlier save {id} is copied"));
         let text = format!("{key}: the backup's save {id} is incomplete{instead}: {}", clean(&why));
         Some(DamagedKey { text, has_earlier_save: copied.is_some() })
     });

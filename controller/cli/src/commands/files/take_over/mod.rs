@@ -70,7 +70,7 @@ pub(super) async fn run(
         ask()?;
     }
     let taken = retry_until_done(|| client.take_over_files_with(url, accept_loss)).await?;
-    let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
+    let epoch = taken.epoch.map_or_default(|epoch| format!(", in epoch {epoch}"));
     out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
     if accept_loss && taken.url == CLUSTER_STORE {
         out.note(possible_loss(backup.as_ref()).trim_start());
@@ -90,8 +90,7 @@ pub(super) async fn run(
 }
 
 fn possible_loss(backup: Option<&Store>) -> String {
-    let since =
-        backup.map(|backup| format!(" since the last backup to {}", backup.url())).unwrap_or_default();
+    let since = backup.map_or_default(|backup| format!(" since the last backup to {}", backup.url()));
     format!(
         "\nWhat only the lost controllers have stored{since} may be missing, even if it was acknowledged. A key may then go back to \
          an earlier save or start empty, and deleted files may return. Each key's next start is told that it may have gone back."

@@ -49,8 +49,7 @@ impl RehearsalVerdict {
         let (code, keys): (Vec<_>, Vec<_>) =
             self.keys.iter().partition(|it| is_code_key(&it.found.namespace, &it.found.name));
         let saves = self.keys.iter().filter_map(|it| with_files(it.found.save));
-        let last_run =
-            self.backup_made_at_ms.map(|at_ms| format!(", of {}", dated(at_ms))).unwrap_or_default();
+        let last_run = self.backup_made_at_ms.map_or_default(|at_ms| format!(", of {}", dated(at_ms)));
         let credentials = match self.credentials_usable {
             true => "the state knows the machine's tokens, and its CAs can issue new certificates",
             false => "not usable",
@@ -58,8 +57,8 @@ impl RehearsalVerdict {
         let mut parts = vec![fields(&[
             ("machine", format!("{}, which needs the address {}", self.machine, self.address)),
             ("state", format!("of {}, at index {}", dated(self.state_made_at_ms), self.index)),
-            ("backup", self.backup.as_ref().map(|url| format!("{url}{last_run}")).unwrap_or_default()),
-            ("newest save", saves.map(|save| save.as_of_ms).max().map(dated).unwrap_or_default()),
+            ("backup", self.backup.as_ref().map_or_default(|url| format!("{url}{last_run}"))),
+            ("newest save", saves.map(|save| save.as_of_ms).max().map_or_default(dated)),
             ("keys' files", if keys.is_empty() { String::new() } else { tally(&keys) }),
             ("templates' code", if code.is_empty() { String::new() } else { tally(&code) }),
             (

@@ -266,7 +266,7 @@ async fn verdict(
                         return Ok(None);
                     }
                 }
-                backend.map(|it| format!("{} is {} on {}", it.id, it.status, it.drone)).unwrap_or_default()
+                backend.map_or_default(|it| format!("{} is {} on {}", it.id, it.status, it.drone))
             }
             Err(refusal) => refusal.why,
         };

@@ -119,7 +119,7 @@ impl TemplateFile {
 }
 
 fn at(file: &str, line: Option<usize>, text: &str) -> String {
-    let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
+    let line = line.map_or_default(|line| format!(", line {line}"));
     clean(&format!("{file}{line}: {}", abridged(text, MESSAGE_BYTES_MAX)))
 }
 
