@@ -1,5 +1,5 @@
 use super::error::CliError;
-use holdfast_files::{COPY_MARKER, Store};
+use holdfast_files::{COPY_MARKER, FilesError, Store};
 
 /// Opens an S3 or `file://` store. Refuses the built-in store, which needs a cluster.
 pub(crate) fn open_external(url: &str) -> Result<Store, CliError> {
@@ -13,4 +13,12 @@ pub(crate) fn refuse_copy(target: &Store) -> Result<(), CliError> {
         return Err(CliError::Failed(format!("{url} is a controller's --files-dir; name another directory")));
     }
     Ok(())
+}
+
+/// Separates damage, which the inner error describes, from a failure to use the store at all.
+pub(crate) fn or_damage<T>(result: Result<T, FilesError>) -> Result<Result<T, String>, FilesError> {
+    match result {
+        Err(FilesError::Damaged(why)) => Ok(Err(why)),
+        result => result.map(Ok),
+    }
 }

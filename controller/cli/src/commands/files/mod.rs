@@ -74,10 +74,7 @@ pub(crate) async fn run(
             };
             listing::print(&saves, out, "no saves", |save| text::save_row(save, info.as_ref()))
         }
-        FilesCommand::Restore(args) => match &args.from {
-            Some(url) => restore_from(&client()?, access, url, &args, out).await,
-            None => restore(&client()?, args, out).await,
-        },
+        FilesCommand::Restore(args) => restore(&client()?, access, args, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
         FilesCommand::Export(args) => {
             let id = match &args.save {
@@ -183,38 +180,30 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
     Err(failed!("the files of {of} are not saved: {why}"))
 }
 
-async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+async fn restore(client: &Client, access: Access<'_>, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    let backup = match &args.from {
+        Some(url) => Some(BackupRestore::find(client, access, url, &args).await?),
+        None => None,
+    };
     let RestoreArgs { change, save, at, restart, .. } = args;
     let request = request(&change)?.with_restart(restart);
-    let (from, request) = match (save, at) {
-        (Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
-        (Some(SaveArg::Name(name)), _) => (format!("the save {name}"), request.with_checkpoint(name)),
-        (None, Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
-        (None, None) => ("their last save, without any unsaved changes".to_owned(), request),
+    let (from, request) = match (&backup, save, at) {
+        (Some(backup), ..) => (format!("the backup's save {}", saves::described(&backup.save)), request),
+        (_, Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
+        (_, Some(SaveArg::Name(name)), _) => (format!("the save {name}"), request.with_checkpoint(name)),
+        (.., Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
+        (None, None, None) => ("their last save, without any unsaved changes".to_owned(), request),
     };
     import::wait_for_abandoned_lock(client, &change.key).await;
     let unsaved = if restart { None } else { unsaved_changes(client, &change.key).await? };
-    let restore = progress::until("restoring", client.restore_files(&request)).map_err(explained);
-    let info = interrupt::signals()?.abort(restore, RESTORE_INTERRUPTED).await?;
+    let info = if let Some(backup) = backup {
+        Box::pin(backup.run(client, request, out)).await?
+    } else {
+        let restore = progress::until("restoring", client.restore_files(&request)).map_err(explained);
+        interrupt::signals()?.abort(restore, RESTORE_INTERRUPTED).await?
+    };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from {from}"), out)
-}
-
-async fn restore_from(
-    client: &Client,
-    access: Access<'_>,
-    url: &str,
-    args: &RestoreArgs,
-    out: &Out,
-) -> Result<(), CliError> {
-    let of = &args.change.key;
-    let restore = BackupRestore::find(client, access, url, args).await?;
-    import::wait_for_abandoned_lock(client, of).await;
-    let unsaved = if args.restart { None } else { unsaved_changes(client, of).await? };
-    let request = FilesRequest::new(&of.name, &of.namespace).with_restart(args.restart);
-    let info = Box::pin(restore.run(client, request, out)).await?;
-    unsaved.iter().for_each(|unsaved| out.note(unsaved));
-    report(&info, &format!("restored from the backup's save {}", saves::described(&restore.save)), out)
 }
 
 async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {

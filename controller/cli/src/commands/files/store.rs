@@ -1,7 +1,7 @@
 //! Direct access to a store, with this machine's credentials.
 
 use crate::common::format::clean;
-use crate::common::stores::open_external;
+use crate::common::stores::{open_external, or_damage};
 use crate::common::{CliError, KeyArgs, Out, failed, progress};
 use holdfast_api::files::{Save, SaveId};
 use holdfast_api::files_record::{CLUSTER_STORE, is_cluster_store};
@@ -51,13 +51,10 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
             largest => largest?.ok_or_else(|| no_save(store, of)),
         };
     };
-    files.read_save(id).await.map_err(|error| match error {
-        // A mistyped id and a lost save both appear as damage, so word the error for both.
-        FilesError::Damaged(why) => failed!(
-            "{url} has no readable save {id} of {of}: {}; `holdfast files history` lists its saves",
-            clean(&why)
-        ),
-        other => other.into(),
+    // A mistyped id and a lost save both appear as damage, so word the error for both.
+    or_damage(files.read_save(id).await)?.map_err(|why| {
+        let why = clean(&why);
+        failed!("{url} has no readable save {id} of {of}: {why}; `holdfast files history` lists its saves")
     })
 }
 
@@ -73,9 +70,8 @@ async fn readable(files: &KeyStore) -> Result<Vec<Save>, FilesError> {
 
 pub(super) async fn history(store: &Store, of: &KeyArgs, out: &Out) -> Result<Vec<Save>, CliError> {
     let files = store.key(&of.namespace, &of.name);
-    match progress::until("reading the store", files.largest()).await {
-        Err(FilesError::Damaged(why)) => out.note(&format!("the last save is not listed: {}", clean(&why))),
-        Err(error) => return Err(error.into()),
+    match or_damage(progress::until("reading the store", files.largest()).await)? {
+        Err(why) => out.note(&format!("the last save is not listed: {}", clean(&why))),
         Ok(None) => return Err(no_save(store, of)),
         Ok(Some(_)) => {}
     }

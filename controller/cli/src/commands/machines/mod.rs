@@ -129,19 +129,13 @@ fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
 async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
     let ms = client.options().deadline_ms.min(ELECTION_MS_MAX);
     let brief = adjusted(client, |it| (it.deadline_ms, it.attempt_ms) = (ms, ms));
-    match brief.get_cluster().await {
-        Ok(cluster) => Ok(cluster),
-        Err(error)
-            if matches!(error, ClientError::Unreachable { .. })
-                || error.kind() == Some(ApiErrorKind::NoLeader) =>
-        {
-            Err(failed!(
-                "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
-                 status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
-            ))
-        }
-        Err(error) => Err(error.into()),
-    }
+    brief.get_cluster().await.map_err(|error| match (&error, error.kind()) {
+        (ClientError::Unreachable { .. }, _) | (_, Some(ApiErrorKind::NoLeader)) => failed!(
+            "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
+             status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
+        ),
+        _ => error.into(),
+    })
 }
 
 async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), CliError> {

@@ -3,7 +3,7 @@
 use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
 use crate::common::local_files::{parent_dir, partial_file, persist};
-use crate::common::stores::open_external;
+use crate::common::stores::{open_external, or_damage};
 use crate::common::{CliError, Out, failed, interrupt, progress, usage};
 use holdfast_api::lineage::{self, StoreClaim};
 use holdfast_backup::{Reader, Summary};
@@ -70,29 +70,18 @@ pub(crate) async fn newest_of_each(
         }
         let mut partial = partial_file(dir).map_err(&failed)?;
         let fetched = progress::until("fetching", store.get_controller_backup(number, &mut partial)).await;
-        match fetched {
-            Ok(()) => {
-                clusters.insert(cluster);
-                files.push(partial);
-            }
-            Err(FilesError::Damaged(why)) => {
-                out.note(&format!(
-                    "the backup of {} is damaged, and is skipped: {}",
-                    time(number),
-                    clean(&why)
-                ));
-            }
-            Err(error) => return Err(error.into()),
+        if let Err(why) = or_damage(fetched)? {
+            out.note(&format!("the backup of {} is damaged, and is skipped: {}", time(number), clean(&why)));
+            continue;
         }
+        clusters.insert(cluster);
+        files.push(partial);
     }
     Ok(files)
 }
 
 /// Returns the cluster id in a stored backup's header, or `None` if the header is unreadable.
 async fn cluster_of(store: &Store, number: u64) -> Result<Option<String>, FilesError> {
-    match store.controller_backup_start(number).await {
-        Ok(start) => Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone())),
-        Err(FilesError::Damaged(_)) => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Ok(start) = or_damage(store.controller_backup_start(number).await)? else { return Ok(None) };
+    Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone()))
 }

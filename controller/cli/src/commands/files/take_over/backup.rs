@@ -4,13 +4,14 @@ use super::{branch, is_complete};
 use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key, time};
+use crate::common::stores::or_damage;
 use crate::common::{Cell, CliError, Out, every, progress, table};
 use backon::Retryable;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
 use holdfast_api::lineage::{FilesSources, StoreClaim};
 use holdfast_client::Client;
-use holdfast_files::{Backup, FilesError, Store};
+use holdfast_files::{Backup, Store};
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -132,10 +133,9 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
     };
     let mut is_deleted = false;
     for save in kept.newest_first().into_iter().filter(|save| is_wanted(save.id, kept.head_id())) {
-        match target.complete(save.id, None, verified(backup)).await {
+        match or_damage(target.complete(save.id, None, verified(backup)).await)? {
             Ok(_) => filled.copied = Some(save.id),
-            Err(FilesError::Damaged(why)) => _ = filled.damage.get_or_insert((save.id, why)),
-            Err(error) => return Err(error.into()),
+            Err(why) => _ = filled.damage.get_or_insert((save.id, why)),
         }
         // Stop at a deletion, even a damaged one: copying an earlier save would undo it.
         is_deleted = save.kind == SaveKind::Delete;
@@ -152,11 +152,8 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     for &id in &of.named {
-        match target.complete(id, None, verified(backup)).await {
-            // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
-            Ok(_) | Err(FilesError::Damaged(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
+        let _ = or_damage(target.complete(id, None, verified(backup)).await)?;
     }
     Ok(filled)
 }

@@ -9,7 +9,7 @@ use super::args::TakeOverArgs;
 use super::store::{self, Access};
 use crate::commands::cluster::retry_until_done;
 use crate::common::format::clean;
-use crate::common::stores::open_external;
+use crate::common::stores::{open_external, or_damage};
 use crate::common::{CliError, Out, confirm, failed, usage};
 use holdfast_api::files::{FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
@@ -146,9 +146,6 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
 
 /// Returns true if the store has every object of the save `id`.
 async fn is_complete(files: &KeyStore, id: SaveId) -> Result<bool, FilesError> {
-    match files.read_save(id).await {
-        Ok(save) => Ok(!files.without_incomplete(&[save]).await?.is_empty()),
-        Err(FilesError::Damaged(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
+    let Ok(save) = or_damage(files.read_save(id).await)? else { return Ok(false) };
+    Ok(!files.without_incomplete(&[save]).await?.is_empty())
 }

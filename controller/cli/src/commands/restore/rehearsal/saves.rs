@@ -4,6 +4,7 @@ use super::fate::{KeyFindings, RehearsedKey, judge, with_files};
 use super::verdict::RehearsalVerdict;
 use crate::commands::restore::this_machine::ThisMachine;
 use crate::common::format::{clean, count};
+use crate::common::stores::or_damage;
 use crate::common::{CliError, progress};
 use crate::machine::layout::DRONE_ENV;
 use crate::machine::settings_files::variables;
@@ -175,15 +176,14 @@ async fn read_key(
             found.damage = kept.unreadable.as_ref().map(|(_, why)| why.clone());
             kept.newest_first()
         }
-        None => match files.largest().await {
+        None => match or_damage(files.largest().await)? {
             Ok(largest) => {
                 Vec::from_iter(largest.into_iter().chain(recorded.head).max_by_key(|save| save.id))
             }
-            Err(FilesError::Damaged(why)) => {
+            Err(why) => {
                 found.damage = Some(why);
                 Vec::new()
             }
-            Err(error) => return Err(error),
         },
     };
     for save in candidates {
