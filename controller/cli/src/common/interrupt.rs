@@ -10,6 +10,19 @@ pub(crate) fn listen_for(kinds: impl IntoIterator<Item = SignalKind>) -> Result<
     Signals::catch(kinds).map_err(|error| CliError::io("listening for signals", error))
 }
 
+/// Runs `work`. If one of `signals` comes first, drops `work` and fails with `message`.
+pub(crate) async fn abort_on<T>(
+    mut signals: Signals,
+    work: impl Future<Output = Result<T, CliError>>,
+    message: &str,
+) -> Result<T, CliError> {
+    tokio::select! {
+        biased;
+        _ = signals.next() => Err(CliError::Failed(message.to_owned())),
+        done = work => done,
+    }
+}
+
 /// Returns true if this program was started with the signal ignored, as under `nohup`.
 pub(crate) fn is_ignored(number: i32) -> bool {
     // SAFETY: all zeros is a valid value of this struct of integers.
@@ -23,12 +36,4 @@ pub(crate) fn is_ignored(number: i32) -> bool {
 pub(crate) fn signals() -> Result<Signals, CliError> {
     let hangup = (!is_ignored(libc::SIGHUP)).then(SignalKind::hangup);
     listen_for([SignalKind::terminate(), SignalKind::interrupt()].into_iter().chain(hangup))
-}
-
-/// Installs the handlers of [`signals`] at once, and returns a future that completes on the first signal.
-pub(crate) fn catch() -> Result<impl Future<Output = ()>, CliError> {
-    let mut signals = signals()?;
-    Ok(async move {
-        signals.next().await;
-    })
 }

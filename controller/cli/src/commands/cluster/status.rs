@@ -3,7 +3,7 @@
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
 use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
-use crate::common::{Cell, CliError, Out, fields, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, failed, fields, sharing, table, usage};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
@@ -13,7 +13,7 @@ use holdfast_api::health::FindingKind::{
 };
 use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
 use holdfast_api::limits::LIST_LIMIT_MAX;
-use holdfast_client::{Client, DroneFilter, RequestOptions};
+use holdfast_client::{Client, DroneFilter};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -69,13 +69,11 @@ pub(crate) async fn run(
         out.result(&status, &shown(&status))?;
         return match status.problems.len() as u64 {
             0 => Ok(()),
-            found => Err(CliError::Failed(format!("the cluster has {}", count(found, "problem")))),
+            found => Err(failed!("the cluster has {}", count(found, "problem"))),
         };
     }
     if out.json {
-        return Err(CliError::Usage(
-            "--watch cannot be used with --json: repeat the command instead".to_owned(),
-        ));
+        return Err(usage!("--watch cannot be used with --json: repeat the command instead"));
     }
     let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
     loop {
@@ -219,11 +217,9 @@ async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
 }
 
 fn brief(client: &Client) -> Client {
-    let all = client.options();
-    client.with_options(RequestOptions {
-        deadline_ms: all.deadline_ms.min(LEADER_MS_MAX),
-        attempt_ms: all.attempt_ms.min(LEADER_MS_MAX),
-        ..all.clone()
+    adjusted(client, |it| {
+        it.deadline_ms = it.deadline_ms.min(LEADER_MS_MAX);
+        it.attempt_ms = it.attempt_ms.min(LEADER_MS_MAX);
     })
 }
 
@@ -233,7 +229,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
         Ok(view) => return Ok((view, None)),
         Err(error) => error,
     };
-    let one = client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    let one = adjusted(client, |it| it.attempt_ms = MEMBER_MS_MAX);
     for url in urls {
         if let Ok(view) = one.get_cluster_at(url.as_str()).await {
             return Ok((view, Some(url.to_string())));
@@ -244,8 +240,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
 
 /// Asks each member for its own state, and completes `view` with their progress, URLs and round-trip times.
 async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
-    let client =
-        client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
+    let client = adjusted(client, |it| it.attempt_ms = MEMBER_MS_MAX);
     let mut asked: BTreeSet<(String, Option<u64>)> =
         view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
     // Also query the given URLs: a controller's list of member URLs can be incomplete or stale.
@@ -331,13 +326,13 @@ fn shown(status: &Status) -> String {
         ("leader", leader),
         ("term", view.term.to_string()),
         ("cluster time", time(view.cluster_time)),
-        ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
-        ("max ttl", view.max_ttl_ms.map(duration).unwrap_or_default()),
+        ("lease", view.lease.map_or_default(|lease| lease.to_string())),
+        ("max ttl", view.max_ttl_ms.map_or_default(duration)),
         ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
         ("replicas", agreement(&view.checksum_agreement)),
-        ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
-        ("isolation", drones.as_deref().map(isolation).unwrap_or_default()),
-        ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
+        ("drones", drones.as_deref().map_or_default(drone_counts)),
+        ("isolation", drones.as_deref().map_or_default(isolation)),
+        ("round trips", measured_by.map_or_default(|id| format!("from member {id}"))),
     ]);
     format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
 }

@@ -2,14 +2,14 @@ pub(crate) mod env_file;
 pub(crate) mod spawn_args;
 
 use crate::common::format::{clean, duration, exit, named, word, yes_no};
-use crate::common::{ANY_MS, CliError, Clock, Out, elapsed_ms, fields, json_object};
+use crate::common::{ANY_MS, CliError, Clock, Out, adjusted, elapsed_ms, failed, fields, json_object, usage};
 use clap::Args;
 use futures::TryStreamExt;
 use holdfast_api::http::{
     BackendStatusMessage, ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, TOKEN_TTL_MS,
 };
 use holdfast_api::{BackendStatus, KeyConfig, TerminationReason};
-use holdfast_client::{Client, RequestOptions};
+use holdfast_client::Client;
 use holdfast_settings::duration_ms;
 use serde_json::{Map, Value};
 use spawn_args::SpawnArgs;
@@ -77,8 +77,7 @@ pub(crate) struct ConnectArgs {
 
 pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result<(), CliError> {
     let request = request(&args)?;
-    let client = client
-        .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
+    let client = adjusted(client, |it| it.retry_no_drone = args.wait_for_drone);
     let mut response = client.connect_key(&request).await?;
     let asked_ms = request.spawn_config.and_then(|config| config.ttl_ms);
     if let Some((asked_ms, ttl_ms)) = asked_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got) {
@@ -107,9 +106,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     // Generate a name here, since the controllers do so only for a key without namespace and tag.
     let key = args.key.clone().or_else(|| needs_name.then(|| format!("lk-{:032x}", rand::random::<u128>())));
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
-        return Err(CliError::Usage(
-            "--key-url needs a --template, from which the URL starts the key".to_owned(),
-        ));
+        return Err(usage!("--key-url needs a --template, from which the URL starts the key"));
     }
     if spawn_config.is_none() && args.template.is_none() {
         if args.key.is_none() {
@@ -117,7 +114,7 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
             return Err(CliError::Usage(problem.to_owned()));
         }
         if !args.pool.is_empty() {
-            return Err(CliError::Usage("--pool needs an --image or -- COMMAND to start".to_owned()));
+            return Err(usage!("--pool needs an --image or -- COMMAND to start"));
         }
     }
     let mut request = ConnectRequest::default().with_auth(args.auth.clone().unwrap_or_default());
@@ -143,7 +140,7 @@ fn shown(response: &ConnectResponse, clock: &Clock) -> String {
         ("fencing token", response.fencing_token.to_string()),
         ("url", clean(&response.url)),
         ("key url", text(&response.key_url)),
-        ("key url until", response.key_url_expires_at.map(|at| clock.time(at)).unwrap_or_default()),
+        ("key url until", response.key_url_expires_at.map_or_default(|at| clock.time(at))),
         ("status url", clean(&response.status_url)),
         ("drone", text(&response.drone)),
     ])
@@ -168,13 +165,13 @@ async fn wait(
     response.address = None;
     match timeout(Duration::from_millis(limit_ms), follow(client, response, out)).await {
         Ok(end) => end,
-        Err(_) => Err(CliError::Failed(format!(
+        Err(_) => Err(failed!(
             "{0} is not ready after {1}; it is {2}. It must listen on $HOST:$PORT; see `holdfast backends \
              logs {0}`, or wait longer with --wait-timeout",
             response.backend_id,
             duration(limit_ms),
             response.status
-        ))),
+        )),
     }
 }
 
@@ -206,10 +203,7 @@ async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> R
             _ => {}
         }
     }
-    Err(CliError::Failed(format!(
-        "the controllers stopped reporting the status of {}; try again",
-        response.backend_id
-    )))
+    Err(failed!("the controllers stopped reporting the status of {}; try again", response.backend_id))
 }
 
 /// Explains why a backend terminated before it was ready. Mentions its logs only if the program started.

@@ -6,7 +6,7 @@ mod visit;
 pub(crate) use backend::{BACKEND_ARGUMENT, serve};
 
 use crate::common::format::count;
-use crate::common::{Cell, CliError, Out, sharing, table};
+use crate::common::{Cell, CliError, Out, adjusted, failed, sharing, table};
 use crate::machine::checks::{FREE_BYTES_MIN, Guarantee, drone_guarantees, free_bytes};
 use clap::Args;
 use futures::future::join_all;
@@ -16,7 +16,7 @@ use holdfast_api::health::FindingKind;
 use holdfast_api::http::ClusterInfo;
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_api::{Build, ControllerUrl};
-use holdfast_client::{Client, ClientError, RequestOptions};
+use holdfast_client::{Client, ClientError};
 use holdfast_files::{DirectoryUse, check_directory};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -106,13 +106,13 @@ pub(crate) async fn run(
     out.result(&findings, &table(rows))?;
     match findings.iter().filter(|finding| finding.grade == Grade::Fail).count() {
         0 => Ok(()),
-        failed => Err(CliError::Failed(format!("{} failed", count(failed as u64, "check")))),
+        failed => Err(failed!("{} failed", count(failed as u64, "check"))),
     }
 }
 
 /// Checks the controllers from this machine. Also returns whether the cluster is only a key store.
 async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bool) {
-    let brief = client.with_options(RequestOptions { attempt_ms: ANSWER_MS_MAX, ..client.options().clone() });
+    let brief = adjusted(client, |it| it.attempt_ms = ANSWER_MS_MAX);
     let asked = join_all(urls.iter().map(async |url| {
         let begun = Instant::now();
         (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())
@@ -131,7 +131,7 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> (Vec<Diagnosis>, bo
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
     let health = client.verdict_at(url.as_str()).await;
-    for problem in health.map(|health| [health.problems, health.notes].concat()).unwrap_or_default() {
+    for problem in health.map_or_default(|health| [health.problems, health.notes].concat()) {
         let (grade, what) = match problem.known_kind() {
             Some(FindingKind::MachineProblem) => (Grade::Fail, "machine"),
             Some(FindingKind::VisitsFailing | FindingKind::DroneUnreachable) => (Grade::Fail, "visitors"),

@@ -4,10 +4,9 @@ use super::source::SourceStore;
 use crate::commands::run::holder;
 use crate::common::format::{clean, duration, shell_word};
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, Out, interrupt};
+use crate::common::{CliError, Out, failed, interrupt, lock_request};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::files::FilesStoreInfo;
-use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease};
 use holdfast_files::{Owner, Store, claim_object};
 use nix::unistd::getpid;
@@ -19,9 +18,7 @@ const LOCK_WAIT_MS: u64 = 30 * 60_000;
 pub(super) fn refuse_store_in_use(target: &Store, stores: &[FilesStoreInfo]) -> Result<(), CliError> {
     let url = target.url();
     if stores.iter().any(|store| store.url == url && (store.keys > 0 || store.drones > 0)) {
-        return Err(CliError::Failed(format!(
-            "this cluster keeps files in {url}; a backup needs a store of its own"
-        )));
+        return Err(failed!("this cluster keeps files in {url}; a backup needs a store of its own"));
     }
     refuse_copy(target)
 }
@@ -41,10 +38,10 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     } else {
         "Check the bucket and the AWS_* variables"
     };
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "{url} has had a backup, but has none now, so nothing was written. {advice}. If that backup is \
          gone for good, run `holdfast files status --forget-backup {url}`, and the next run begins afresh"
-    )))
+    ))
 }
 
 /// Refuses a backup `target` that another cluster owns. `claims` lists the source store's owners as (cluster
@@ -77,21 +74,16 @@ pub(super) async fn check_claims(
             objects.join(" and ")
         );
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "{} is not a backup of {}: the cluster {} has claimed it in epoch {epoch}. {advice}",
         target.url(),
         source.store.url(),
         clean(cluster_id)
-    )))
+    ))
 }
 
 async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<Lease, CliError> {
-    let mut lock = AcquireLock {
-        name: format!("files-backup:{url}"),
-        namespace: LOCK_NAMESPACE.to_owned(),
-        holder: holder(getpid()),
-        ..AcquireLock::default()
-    };
+    let mut lock = lock_request(LOCK_NAMESPACE, &format!("files-backup:{url}"), &holder(getpid()));
     loop {
         let held = match Lease::acquire(client, &lock).await {
             Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::KeyHeld => {
@@ -101,11 +93,11 @@ async fn acquire(client: &Client, url: &str, wait_ms: u64, out: &Out) -> Result<
         };
         let wait = duration(wait_ms);
         if lock.wait_ms.replace(wait_ms).is_some() {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "another backup to {url} is still running after {wait}, so nothing was done. If it hangs, end \
                  it with `holdfast keys stop {} --namespace {LOCK_NAMESPACE}`: {held}",
                 shell_word(&lock.name)
-            )));
+            ));
         }
         out.note(&format!("waiting up to {wait} for another backup to {url}: {held}"));
     }
@@ -120,14 +112,13 @@ pub(super) async fn while_locked<T>(
     out: &Out,
 ) -> Result<T, CliError> {
     let lease = acquire(client, target.url(), LOCK_WAIT_MS, out).await?;
-    let interrupted = interrupt::catch()?;
+    let signals = interrupt::signals()?;
     let done = tokio::select! {
         biased;
-        _ = lease.lost() => Err(CliError::Failed(
-            "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`".to_owned(),
+        _ = lease.lost() => Err(failed!(
+            "stopped midway, because the backup's lock was stopped or could not be renewed; see `holdfast cluster status`"
         )),
-        () = interrupted => Err(CliError::Failed("interrupted: the next run does the rest".to_owned())),
-        done = work => done,
+        done = interrupt::abort_on(signals, work, "interrupted: the next run does the rest") => done,
     };
     if lease.release().await.is_err() {
         out.note("the backup's lock stays held until its lease expires");

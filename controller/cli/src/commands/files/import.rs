@@ -6,7 +6,7 @@ use super::store::{self, Access};
 use crate::common::format::key;
 use crate::common::saves::described;
 use crate::common::stores::refuse_copy;
-use crate::common::{CliError, KeyArgs, Out, interrupt, progress};
+use crate::common::{CliError, KeyArgs, Out, failed, interrupt, progress, usage};
 use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
 use holdfast_api::files_record::{Generation, SaveFormat};
 use holdfast_api::lock::HeldLock;
@@ -82,7 +82,6 @@ pub(super) async fn replace_files(
     out: &Out,
 ) -> Result<(FilesInfo, FilesCommit), CliError> {
     let named = key(&request.namespace, &request.name);
-    let interrupted = interrupt::catch()?;
     let mut lock = None;
     let import = async {
         let doing = if request.restart { "terminating the backend" } else { "locking" };
@@ -92,20 +91,17 @@ pub(super) async fn replace_files(
         let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
         let (parent, save) = tokio::select! {
             uploaded = upload(store, request, &begun, archive, origin) => uploaded?,
-            _ = lease.lost() => return Err(CliError::Failed(format!(
+            _ = lease.lost() => return Err(failed!(
                 "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
-            ))),
+            )),
         };
         let name = request.name.clone();
         let namespace = request.namespace.clone();
         let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
         let info = progress::until("committing", client.commit_files_import(&commit)).await?;
-        Ok::<(FilesInfo, FilesCommit), CliError>((info, commit))
+        Ok((info, commit))
     };
-    let imported = tokio::select! {
-        imported = import => imported,
-        () = interrupted => Err(CliError::Failed(INTERRUPTED.to_owned())),
-    };
+    let imported = interrupt::abort_on(interrupt::signals()?, import, INTERRUPTED).await;
     if let (Err(_), Some(held)) = (&imported, &lock)
         && !matches!(timeout(RELEASE_MAX, client.release_lock(held)).await, Ok(Ok(_)))
     {
@@ -118,7 +114,7 @@ fn open(path: &Path) -> Result<File, CliError> {
     let stdin = std::io::stdin();
     let opened = match path == Path::new("-") {
         true if stdin.is_terminal() => {
-            return Err(CliError::Usage("name a tar archive, or pipe one into this command".to_owned()));
+            return Err(usage!("name a tar archive, or pipe one into this command"));
         }
         true => stdin.as_fd().try_clone_to_owned().map(File::from),
         false => File::open(path),
@@ -126,9 +122,9 @@ fn open(path: &Path) -> Result<File, CliError> {
     let path = path.display();
     let file = opened.map_err(|error| CliError::io(format!("reading {path}"), error))?;
     if file.metadata().is_ok_and(|about| about.is_dir()) {
-        return Err(CliError::Usage(format!(
+        return Err(usage!(
             "{path} is a directory, not a tar archive; pipe `tar -C {path} -c .` into this command"
-        )));
+        ));
     }
     Ok(file)
 }

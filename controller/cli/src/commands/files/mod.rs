@@ -17,18 +17,17 @@ pub(crate) mod text;
 mod verify;
 
 use crate::common::format::{clean, duration, key, word};
-use crate::common::saves;
 use crate::common::{
-    CliError, Clock, KeyArgs, Out, confirm, if_found, if_readable, interrupt, listing, progress,
+    CliError, Clock, KeyArgs, Out, confirm, failed, if_found, if_readable, interrupt, listing, progress,
 };
+use crate::common::{known_key, saves};
 use args::{ChangeArgs, FilesCommand, RestoreArgs, SaveArg};
 use from_backup::BackupRestore;
-use futures::StreamExt;
+use futures::TryFutureExt;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, Save};
 use holdfast_api::files_record::is_cluster_store;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
-use std::pin::pin;
 use std::time::{Duration, Instant};
 use store::Access;
 
@@ -75,10 +74,7 @@ pub(crate) async fn run(
             };
             listing::print(&saves, out, "no saves", |save| text::save_row(save, info.as_ref()))
         }
-        FilesCommand::Restore(args) => match &args.from {
-            Some(url) => restore_from(&client()?, access, url, &args, out).await,
-            None => restore(&client()?, args, out).await,
-        },
+        FilesCommand::Restore(args) => restore(&client()?, access, args, out).await,
         FilesCommand::Delete { change, yes } => delete(&client()?, &change, yes, out).await,
         FilesCommand::Export(args) => {
             let id = match &args.save {
@@ -181,44 +177,33 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
         _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
     };
-    Err(CliError::Failed(format!("the files of {of} are not saved: {why}")))
+    Err(failed!("the files of {of} are not saved: {why}"))
 }
 
-async fn restore(client: &Client, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+async fn restore(client: &Client, access: Access<'_>, args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    let backup = match &args.from {
+        Some(url) => Some(BackupRestore::find(client, access, url, &args).await?),
+        None => None,
+    };
     let RestoreArgs { change, save, at, restart, .. } = args;
     let request = request(&change)?.with_restart(restart);
-    let (from, request) = match (save, at) {
-        (Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
-        (Some(SaveArg::Name(name)), _) => (format!("the save {name}"), request.with_checkpoint(name)),
-        (None, Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
-        (None, None) => ("their last save, without any unsaved changes".to_owned(), request),
+    let (from, request) = match (&backup, save, at) {
+        (Some(backup), ..) => (format!("the backup's save {}", saves::described(&backup.save)), request),
+        (_, Some(SaveArg::Id(id)), _) => (format!("the save {id}"), request.with_save(id)),
+        (_, Some(SaveArg::Name(name)), _) => (format!("the save {name}"), request.with_checkpoint(name)),
+        (.., Some(at)) => (format!("the last save that is kept from {at} or earlier"), request.with_at(at)),
+        (None, None, None) => ("their last save, without any unsaved changes".to_owned(), request),
     };
     import::wait_for_abandoned_lock(client, &change.key).await;
     let unsaved = if restart { None } else { unsaved_changes(client, &change.key).await? };
-    let interrupted = interrupt::catch()?;
-    let info = tokio::select! {
-        info = progress::until("restoring", client.restore_files(&request)) => info.map_err(explained)?,
-        () = interrupted => return Err(CliError::Failed(RESTORE_INTERRUPTED.to_owned())),
+    let info = if let Some(backup) = backup {
+        Box::pin(backup.run(client, request, out)).await?
+    } else {
+        let restore = progress::until("restoring", client.restore_files(&request)).map_err(explained);
+        interrupt::abort_on(interrupt::signals()?, restore, RESTORE_INTERRUPTED).await?
     };
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     report(&info, &format!("restored from {from}"), out)
-}
-
-async fn restore_from(
-    client: &Client,
-    access: Access<'_>,
-    url: &str,
-    args: &RestoreArgs,
-    out: &Out,
-) -> Result<(), CliError> {
-    let of = &args.change.key;
-    let restore = BackupRestore::find(client, access, url, args).await?;
-    import::wait_for_abandoned_lock(client, of).await;
-    let unsaved = if args.restart { None } else { unsaved_changes(client, of).await? };
-    let request = FilesRequest::new(&of.name, &of.namespace).with_restart(args.restart);
-    let info = Box::pin(restore.run(client, request, out)).await?;
-    unsaved.iter().for_each(|unsaved| out.note(unsaved));
-    report(&info, &format!("restored from the backup's save {}", saves::described(&restore.save)), out)
 }
 
 async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Result<(), CliError> {
@@ -233,24 +218,14 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
     }
     import::wait_for_abandoned_lock(client, &args.key).await;
     let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
-    if has_alarm(client, &args.key).await {
+    // Ignore an error, such as a token that is restricted to templates gets.
+    let known = known_key(client, &args.key.name, &args.key.namespace).await.ok().flatten();
+    if known.is_some_and(|known| known.alarm.is_some()) {
         out.note(
             "The key's alarm remains, and will start it on an empty directory. `holdfast keys delete` removes that too.",
         );
     }
     report(&info, "deleted", out)
-}
-
-/// Returns true if the key has an alarm, and false on any error, as with a template-restricted token.
-async fn has_alarm(client: &Client, of: &KeyArgs) -> bool {
-    let filter = KeyFilter {
-        namespace: Some(of.namespace.clone()),
-        prefix: Some(of.name.clone()),
-        page_rows: Some(1),
-    };
-    // Check only the first row, since an exact name sorts before all longer names with that prefix.
-    let first = pin!(client.list_all_keys(filter)).next().await;
-    matches!(first, Some(Ok(known)) if known.name == of.name && known.alarm.is_some())
 }
 
 fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
@@ -282,7 +257,7 @@ async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
 fn explained(error: ClientError) -> CliError {
     match error {
         ClientError::OutcomeUnknown { .. } => {
-            CliError::Failed(format!("{error}. Check with `holdfast files history` before you try again"))
+            failed!("{error}. Check with `holdfast files history` before you try again")
         }
         other => other.into(),
     }
@@ -290,6 +265,6 @@ fn explained(error: ClientError) -> CliError {
 
 fn report(info: &FilesInfo, what: &str, out: &Out) -> Result<(), CliError> {
     let head = if info.state == FilesState::Deleted { None } else { info.head };
-    let head = head.map(|head| format!("; the last save is {}", saves::described(&head))).unwrap_or_default();
+    let head = head.map_or_default(|head| format!("; the last save is {}", saves::described(&head)));
     out.result(info, &format!("the files of {} are {what}{head}", key(&info.namespace, &info.name)))
 }

@@ -4,7 +4,7 @@ mod new_domain;
 
 use crate::commands::cluster::retry_if_changing;
 use crate::common::certificates::STALE_RECORDS;
-use crate::common::{Cell, CliError, Out, confirm, listing};
+use crate::common::{Cell, CliError, Out, adjusted, confirm, failed, listing};
 use crate::machine;
 use crate::machine::agent;
 use crate::machine::args::DirArgs;
@@ -127,20 +127,15 @@ fn machine_row(machine: &MachineInfo, has_drones: bool) -> Vec<Cell> {
 
 /// Fails quickly, with advice, if the controllers have no majority.
 async fn require_majority(client: &Client) -> Result<ClusterInfo, CliError> {
-    let options = client.options().clone();
-    let deadline_ms = options.deadline_ms.min(ELECTION_MS_MAX);
-    let brief = client.with_options(RequestOptions { deadline_ms, attempt_ms: deadline_ms, ..options });
-    match brief.get_cluster().await {
-        Ok(cluster) => Ok(cluster),
-        Err(error) if matches!(error, ClientError::Unreachable { .. }) || error.kind() == Some(ApiErrorKind::NoLeader) => {
-            Err(CliError::Failed(
-                "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
-                 status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
-                    .to_owned(),
-            ))
-        }
-        Err(error) => Err(error.into()),
-    }
+    let ms = client.options().deadline_ms.min(ELECTION_MS_MAX);
+    let brief = adjusted(client, |it| (it.deadline_ms, it.attempt_ms) = (ms, ms));
+    brief.get_cluster().await.map_err(|error| match (&error, error.kind()) {
+        (ClientError::Unreachable { .. }, _) | (_, Some(ApiErrorKind::NoLeader)) => failed!(
+            "nothing was changed: removing a machine needs a majority of the controllers, and there is no leader. `holdfast cluster \
+             status` shows which are missing. Start them again, or if they are lost, follow \"Restore\" in docs/operating/backup.md"
+        ),
+        _ => error.into(),
+    })
 }
 
 async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), CliError> {
@@ -148,9 +143,7 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
     let name = args.name.as_str();
     let cluster = require_majority(client).await?;
     let Some(machine) = client.list_machines().await?.into_iter().find(|machine| machine.name == name) else {
-        return Err(CliError::Failed(format!(
-            "there is no machine {name}; `holdfast machines list` shows them"
-        )));
+        return Err(failed!("there is no machine {name}; `holdfast machines list` shows them"));
     };
     let is_controller = machine.roles.contains(&MachineRole::Controller);
     let urls = match (is_controller && !cluster.key_store_only, stolen) {
@@ -159,7 +152,7 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
         (true, true) => " Key URLs that were requested with its command line stop working.",
     };
     if !yes {
-        let drone = machine.drone_state.as_ref().map_or_else(String::new, |state| {
+        let drone = machine.drone_state.as_ref().map_or_default(|state| {
             format!(" Its drone is {state}; backends that still run there end when their leases do, and their files are not saved.")
         });
         let loss = if accept_loss { " Saves that only its controller has are lost." } else { "" };
@@ -175,10 +168,10 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
     match retry_if_changing(client, ask).await {
         // A first attempt whose response was lost may have revoked the token that the retry used.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "this command's token was revoked meanwhile. If it was one of {name}'s, {name} is removed; `holdfast machines list` \
                  on another controller shows it"
-            )));
+            ));
         }
         removed => removed?,
     }

@@ -3,11 +3,10 @@
 use super::survivors::GivenUp;
 use super::this_machine::ThisMachine;
 use crate::commands::cluster::retry_until_done;
-use crate::commands::files::take_over::branch::BranchChoice;
 use crate::commands::files::take_over::{self, backup, checkpoints, losses};
 use crate::common::format::{clean, key, time};
 use crate::common::stores::open_external;
-use crate::common::{Cell, CliError, progress, table};
+use crate::common::{Cell, CliError, failed, progress, table};
 use crate::machine;
 use crate::machine::layout::{CA, DRONE_ENV};
 use crate::machine::settings_files::variables;
@@ -34,10 +33,7 @@ pub(super) async fn open_backup(here: &ThisMachine) -> Result<Option<Store>, Cli
         Ok(_) => "is empty, or not mounted".to_owned(),
         Err(error) => format!("cannot be read: {}", clean(&error.to_string())),
     };
-    Err(CliError::Failed(format!(
-        "the backup {} {problem}\nTo go on without it, add --from none.",
-        store.url()
-    )))
+    Err(failed!("the backup {} {problem}\nTo go on without it, add --from none.", store.url()))
 }
 
 /// Reports the last good backup in `target` to the cluster, whose restored state predates that backup's end.
@@ -91,13 +87,12 @@ pub(super) async fn prepare(
     if stores.iter().all(|it| it.epoch.is_none()) && take_over::has_only_built_in(client).await {
         urls.insert(CLUSTER_STORE.to_owned());
     }
-    let records = take_over::records(client).await?;
+    let records = client.list_files_and_code().await?;
     let mut filled = backup::FillReport::default();
     let mut plan = TakeOverPlan::default();
     if urls.contains(CLUSTER_STORE) {
         if let Some((from, built_in)) = from.zip(open(here, CLUSTER_STORE)?) {
-            let choice = BranchChoice::of_flag(here.args.yes);
-            filled = backup::fill(client, &records, from, &built_in, choice, &here.out).await?;
+            filled = backup::fill(client, &records, from, &built_in, here.args.yes, &here.out).await?;
         }
         plan = retry_until_done(|| client.prepare_files_take_over()).await?;
     }

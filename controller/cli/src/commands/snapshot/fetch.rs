@@ -3,8 +3,8 @@
 use super::{branches, check, is_standard_stream};
 use crate::common::format::{clean, time};
 use crate::common::local_files::{parent_dir, partial_file, persist};
-use crate::common::stores::open_external;
-use crate::common::{CliError, Out, interrupt, progress};
+use crate::common::stores::{open_external, or_damage};
+use crate::common::{CliError, Out, failed, interrupt, progress, usage};
 use holdfast_api::lineage::{self, StoreClaim};
 use holdfast_backup::{Reader, Summary};
 use holdfast_files::{FilesError, Store};
@@ -16,23 +16,21 @@ use tempfile::NamedTempFile;
 pub(super) async fn run(url: &str, at_ms: Option<u64>, target: &Path, out: &Out) -> Result<(), CliError> {
     // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if is_standard_stream(target) || target.symlink_metadata().is_ok_and(|about| !about.is_file()) {
-        return Err(CliError::Usage(format!("{} is not a regular file", target.display())));
+        return Err(usage!("{} is not a regular file", target.display()));
     }
     let store = open_external(url)?;
     let dir = parent_dir(target);
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
-    let interrupted = interrupt::catch()?;
-    let fetched = tokio::select! {
-        fetched = newest_of_each(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out) => fetched?,
-        () = interrupted => return Err(CliError::Failed("interrupted: no backup was fetched".to_owned())),
-    };
-    let mut fetched = fetched.into_iter();
+    let fetch = newest_of_each(&store, at_ms.unwrap_or(u64::MAX), dir, failed, out);
+    let mut fetched = interrupt::abort_on(interrupt::signals()?, fetch, "interrupted: no backup was fetched")
+        .await?
+        .into_iter();
     let partial = fetched.next().ok_or_else(|| {
-        CliError::Failed(format!(
+        failed!(
             "{} has no usable backup of the controllers{}; `holdfast files backup --with-controllers` puts them there",
             store.url(),
-            at_ms.map(|ms| format!(" made by {}", time(ms))).unwrap_or_default()
-        ))
+            at_ms.map_or_default(|ms| format!(" made by {}", time(ms)))
+        )
     })?;
     let summary = check(partial.path())?;
     let earlier = fetched.filter_map(|file| check(file.path()).ok());
@@ -73,29 +71,18 @@ pub(crate) async fn newest_of_each(
         }
         let mut partial = partial_file(dir).map_err(&failed)?;
         let fetched = progress::until("fetching", store.get_controller_backup(number, &mut partial)).await;
-        match fetched {
-            Ok(()) => {
-                clusters.insert(cluster);
-                files.push(partial);
-            }
-            Err(FilesError::Damaged(why)) => {
-                out.note(&format!(
-                    "the backup of {} is damaged, and is skipped: {}",
-                    time(number),
-                    clean(&why)
-                ));
-            }
-            Err(error) => return Err(error.into()),
+        if let Err(why) = or_damage(fetched)? {
+            out.note(&format!("the backup of {} is damaged, and is skipped: {}", time(number), clean(&why)));
+            continue;
         }
+        clusters.insert(cluster);
+        files.push(partial);
     }
     Ok(files)
 }
 
 /// Returns the cluster id in a stored backup's header, or `None` if the header is unreadable.
 async fn cluster_of(store: &Store, number: u64) -> Result<Option<String>, FilesError> {
-    match store.controller_backup_start(number).await {
-        Ok(start) => Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone())),
-        Err(FilesError::Damaged(_)) => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Ok(start) = or_damage(store.controller_backup_start(number).await)? else { return Ok(None) };
+    Ok(Reader::open(&start[..]).ok().map(|reader| reader.header().cluster_id.clone()))
 }

@@ -22,7 +22,7 @@ use super::args::DrillArgs;
 use super::status;
 use crate::commands::run::{self, signals::catch_forwarded};
 use crate::common::format::{clean, or_dash, time_left};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed, lock_request};
 use evidence::Evidence;
 use held_keys::{HeldKeys, TRACKED_KEYS_MAX};
 use holdfast_api::limits::LIST_LIMIT_MAX;
@@ -33,7 +33,7 @@ use holdfast_client::{Client, ClientError, KeyFilter, Lease};
 use steps::Steps;
 use tokio::sync::watch;
 use verdict::{Criteria, Grade, judge};
-use workload::{DRILL_LOCK, NAMESPACE, Recorder, Workload, lock_request};
+use workload::{DRILL_LOCK, NAMESPACE, Recorder, Workload};
 
 pub(super) async fn run(
     client: &Client,
@@ -45,9 +45,9 @@ pub(super) async fn run(
     if !status.serving || (args.watch_ms.is_none() && !status.handover_obstacles.is_empty()) {
         let obstacles =
             String::from_iter(status.handover_obstacles.iter().map(|it| format!("\n- {}", clean(it))));
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "the drill does not move the leader of a degraded cluster, and has done nothing:{obstacles}"
-        )));
+        ));
     }
     for problem in &status.problems {
         out.note(&format!("warning: {}", clean(problem)));
@@ -62,8 +62,8 @@ pub(super) async fn run(
     };
     tokio::select! {
         ended = drill(client, urls, args, interrupted, out) => ended,
-        () = second_signal => Err(CliError::Failed(
-            "the drill has not cleaned up: its locks will expire, and the leader may have changed".to_owned(),
+        () = second_signal => Err(failed!(
+            "the drill has not cleaned up: its locks will expire, and the leader may have changed"
         )),
     }
 }
@@ -96,7 +96,7 @@ async fn drill(
     let ended = tokio::select! {
         ended = steps.run(&criteria.baseline, args.watch_ms) => ended,
         () = Workload::new(client, &recorder).run(lease, &holder, watch_from) => {
-            Err(CliError::Failed("its workload stopped".to_owned()))
+            Err(failed!("its workload stopped"))
         }
     };
     recorder.record(|seen, now_ms| seen.finish(now_ms, ended.err().map(|error| error.to_string())));
@@ -131,18 +131,14 @@ async fn list_held_keys(
     Ok((held_keys, first_index.map(KeyPosition::end_of)))
 }
 
-fn own_keys() -> KeyFilter {
-    KeyFilter { namespace: Some(NAMESPACE.to_owned()), ..KeyFilter::default() }
-}
-
 async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, CliError> {
-    match Lease::acquire(client, &lock_request(DRILL_LOCK, holder)).await {
+    match Lease::acquire(client, &lock_request(NAMESPACE, DRILL_LOCK, holder)).await {
         Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
             let other = client.get_key(DRILL_LOCK, NAMESPACE).await.map(|key| {
                 let left = time_left(key.expires_in_ms);
                 format!(" as {}. If it was killed, its lock expires in {left}", clean(&or_dash(key.holder)))
             });
-            Err(CliError::Failed(format!("another drill is running{}", other.unwrap_or_default())))
+            Err(failed!("another drill is running{}", other.unwrap_or_default()))
         }
         lease => Ok(lease?),
     }
@@ -151,7 +147,8 @@ async fn exclude_other_drills(client: &Client, holder: &str) -> Result<Lease, Cl
 /// Releases the drill's locks. Lists them first, because the contenders were cancelled in mid-request.
 async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
     client.finish_withdrawals().await;
-    for key in client.list_keys_page(&own_keys(), None).await?.keys {
+    let own_keys = KeyFilter { namespace: Some(NAMESPACE.to_owned()), ..KeyFilter::default() };
+    for key in client.list_keys_page(&own_keys, None).await?.keys {
         if key.holder.as_deref() == Some(holder) {
             client
                 .release_lock(&HeldLock { name: key.name, namespace: key.namespace, token: key.token })
@@ -170,5 +167,5 @@ fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), Cli
         Grade::Inconclusive => "is inconclusive",
         Grade::Failed => "has failed",
     };
-    Err(CliError::Failed(format!("the drill {outcome}: {}", report.worst_checks())))
+    Err(failed!("the drill {outcome}: {}", report.worst_checks()))
 }

@@ -1,17 +1,17 @@
 //! Fills the built-in store with the saves that only a backup has, so that a take-over finds them there.
 
-use super::branch::{self, BranchChoice};
-use super::is_complete;
+use super::{branch, is_complete};
 use crate::commands::files::copying::{copy_claims, each_key};
 use crate::commands::files::source::{SourceKey, verified};
 use crate::common::format::{clean, count, key, time};
+use crate::common::stores::or_damage;
 use crate::common::{Cell, CliError, Out, every, progress, table};
 use backon::Retryable;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{FilesInfo, Save, SaveId, SaveKind};
 use holdfast_api::lineage::{FilesSources, StoreClaim};
 use holdfast_client::Client;
-use holdfast_files::{Backup, FilesError, Store};
+use holdfast_files::{Backup, Store};
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub(crate) async fn fill(
     records: &[FilesInfo],
     backup: &Store,
     built_in: &Store,
-    choice: BranchChoice,
+    yes: bool,
     out: &Out,
 ) -> Result<FillReport, CliError> {
     let url = backup.url();
@@ -54,7 +54,7 @@ pub(crate) async fn fill(
     let sources = FilesSources { copies: &copies, backup: &claims, restored_from, states: &[] };
     let states = branch::states(sources, backup, out).await?;
     let sources = FilesSources { states: &states, ..sources };
-    let taken = branch::choose(sources, records, &index, choice, out)?;
+    let taken = branch::choose(sources, records, &index, yes, out)?;
     let found = progress::until("listing the backup", index.keys()).await?;
     let records: HashMap<_, _> = records.iter().map(|it| ((&*it.namespace, &*it.name), it)).collect();
     let keys = Vec::from_iter(found.iter().map(|files| {
@@ -73,7 +73,7 @@ pub(crate) async fn fill(
     let damaged = filled.into_iter().filter_map(|(of, FilledKey { copied, damage, .. })| {
         let (id, why) = damage?;
         let key = key(&of.namespace, &of.name);
-        let instead = copied.map(|id| format!(", so the earlier save {id} is copied")).unwrap_or_default();
+        let instead = copied.map_or_default(|id| format!(", so the earlier save {id} is copied"));
         let text = format!("{key}: the backup's save {id} is incomplete{instead}: {}", clean(&why));
         Some(DamagedKey { text, has_earlier_save: copied.is_some() })
     });
@@ -133,10 +133,9 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
     };
     let mut is_deleted = false;
     for save in kept.newest_first().into_iter().filter(|save| is_wanted(save.id, kept.head_id())) {
-        match target.complete(save.id, None, verified(backup)).await {
+        match or_damage(target.complete(save.id, None, verified(backup)).await)? {
             Ok(_) => filled.copied = Some(save.id),
-            Err(FilesError::Damaged(why)) => _ = filled.damage.get_or_insert((save.id, why)),
-            Err(error) => return Err(error.into()),
+            Err(why) => _ = filled.damage.get_or_insert((save.id, why)),
         }
         // Stop at a deletion, even a damaged one: copying an earlier save would undo it.
         is_deleted = save.kind == SaveKind::Delete;
@@ -153,11 +152,8 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     for &id in &of.named {
-        match target.complete(id, None, verified(backup)).await {
-            // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
-            Ok(_) | Err(FilesError::Damaged(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
+        // Skip a damaged save. If no other source has it, its checkpoint is removed after the take-over.
+        let _ = or_damage(target.complete(id, None, verified(backup)).await)?;
     }
     Ok(filled)
 }

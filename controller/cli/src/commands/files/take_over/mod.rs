@@ -1,7 +1,7 @@
 //! `holdfast files take-over`, which can first fill the built-in store from a backup.
 
 pub(crate) mod backup;
-pub(crate) mod branch;
+mod branch;
 pub(crate) mod checkpoints;
 pub(crate) mod losses;
 
@@ -9,10 +9,9 @@ use super::args::TakeOverArgs;
 use super::store::{self, Access};
 use crate::commands::cluster::retry_until_done;
 use crate::common::format::clean;
-use crate::common::stores::open_external;
-use crate::common::{CliError, Out, confirm};
-use branch::BranchChoice;
-use holdfast_api::files::{FilesInfo, FilesStoreInfo, SaveId};
+use crate::common::stores::{open_external, or_damage};
+use crate::common::{CliError, Out, confirm, failed, usage};
+use holdfast_api::files::{FilesStoreInfo, SaveId};
 use holdfast_api::files_record::CLUSTER_STORE;
 use holdfast_client::Client;
 use holdfast_files::{FilesError, KeyStore, Store};
@@ -35,14 +34,10 @@ pub(super) async fn run(
     let named = store::normal_url(files_store.as_deref())?;
     let backup = from.as_deref().map(open_external).transpose()?;
     if backup.is_some() && !accept_loss {
-        return Err(CliError::Usage(
-            "--from needs --accept-loss, because a backup lacks what was saved after it".to_owned(),
-        ));
+        return Err(usage!("--from needs --accept-loss, because a backup lacks what was saved after it"));
     }
     if let Some(url) = named.as_deref().filter(|url| backup.is_some() && *url != CLUSTER_STORE) {
-        return Err(CliError::Usage(format!(
-            "--from copies only into {CLUSTER_STORE}, but the store is {url}"
-        )));
+        return Err(usage!("--from copies only into {CLUSTER_STORE}, but the store is {url}"));
     }
     let loss = if accept_loss { possible_loss(backup.as_ref()) } else { String::new() };
     let ask = || confirm(&format!("{RISK}{loss}"), "Take the store over?", "to take the store over", out);
@@ -53,16 +48,14 @@ pub(super) async fn run(
     if let Some(from) = &backup {
         refuse_if_owned(client, from).await?;
         let built_in = store::open(CLUSTER_STORE, access)?;
-        let choice = BranchChoice::of_flag(yes);
         let backup::FillReport { damaged, mixed } =
-            backup::fill(client, &records(client).await?, from, &built_in, choice, out).await?;
+            backup::fill(client, &client.list_files_and_code().await?, from, &built_in, yes, out).await?;
         mixed.iter().for_each(|text| out.note(text));
         damaged.iter().for_each(|key| out.note(&key.text));
         if damaged.iter().any(|key| !key.has_earlier_save) {
-            return Err(CliError::Failed(
+            return Err(failed!(
                 "cannot copy those keys, so the store is not taken over. The others are copied: run this command \
                  without --from to go on"
-                    .to_owned(),
             ));
         }
     }
@@ -77,7 +70,7 @@ pub(super) async fn run(
         ask()?;
     }
     let taken = retry_until_done(|| client.take_over_files_with(url, accept_loss)).await?;
-    let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
+    let epoch = taken.epoch.map_or_default(|epoch| format!(", in epoch {epoch}"));
     out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
     if accept_loss && taken.url == CLUSTER_STORE {
         out.note(possible_loss(backup.as_ref()).trim_start());
@@ -97,8 +90,7 @@ pub(super) async fn run(
 }
 
 fn possible_loss(backup: Option<&Store>) -> String {
-    let since =
-        backup.map(|backup| format!(" since the last backup to {}", backup.url())).unwrap_or_default();
+    let since = backup.map_or_default(|backup| format!(" since the last backup to {}", backup.url()));
     format!(
         "\nWhat only the lost controllers have stored{since} may be missing, even if it was acknowledged. A key may then go back to \
          an earlier save or start empty, and deleted files may return. Each key's next start is told that it may have gone back."
@@ -128,11 +120,11 @@ pub(crate) fn take_over_hint(store: &FilesStoreInfo) -> String {
 /// record another cluster as its owner, and the copied saves would be ignored.
 async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError> {
     if client.files_stores().await?.iter().any(|store| store.url == CLUSTER_STORE && store.epoch.is_some()) {
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "this cluster already owns {CLUSTER_STORE}, and --from is for one that was just restored. To bring single keys back, \
              use `holdfast files restore KEY --from {}`",
             backup.url()
-        )));
+        ));
     }
     Ok(())
 }
@@ -140,7 +132,7 @@ async fn refuse_if_owned(client: &Client, backup: &Store) -> Result<(), CliError
 /// Prints the keys that the take-over would roll back to an earlier save.
 async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(), CliError> {
     let plan = retry_until_done(|| client.prepare_files_take_over()).await?;
-    if let Some(text) = losses::text(&plan, &records(client).await?) {
+    if let Some(text) = losses::text(&plan, &client.list_files_and_code().await?) {
         out.note(&text);
         if !has_backup {
             out.note(
@@ -152,15 +144,8 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
     Ok(())
 }
 
-pub(crate) async fn records(client: &Client) -> Result<Vec<FilesInfo>, CliError> {
-    Ok(client.list_files_and_code().await?)
-}
-
 /// Returns true if the store has every object of the save `id`.
 async fn is_complete(files: &KeyStore, id: SaveId) -> Result<bool, FilesError> {
-    match files.read_save(id).await {
-        Ok(save) => Ok(!files.without_incomplete(&[save]).await?.is_empty()),
-        Err(FilesError::Damaged(_)) => Ok(false),
-        Err(error) => Err(error),
-    }
+    let Ok(save) = or_damage(files.read_save(id).await)? else { return Ok(false) };
+    Ok(!files.without_incomplete(&[save]).await?.is_empty())
 }
