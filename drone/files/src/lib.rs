@@ -45,7 +45,7 @@ pub use holdfast_members::Members;
 pub use store::bucket::list_directory;
 pub use store::cluster;
 pub use store::cluster::ClusterAccess;
-pub use store::error::FilesError;
+pub use store::error::{FilesError, unless_damaged};
 pub use store::held_manifest::HeldManifest;
 pub use store::http::CA_VARIABLE;
 pub use store::objects::{COPY_MARKER, Folder, KEYS, ObjectName, Objects, joined};

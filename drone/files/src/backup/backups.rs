@@ -30,12 +30,12 @@ struct BackupIndex {
     blake3: String,
 }
 
-/// Returns the object name of a backup's part. Part 0 is the index.
-fn name_of(number: u64, part: u64) -> String {
+/// Returns the name of a part of a backup of the controllers, or of a copy of the index of generations.
+pub(super) fn name_of(number: u64, part: u64) -> String {
     if part == 0 { format!("{number:020}") } else { format!("{number:020}.{part}") }
 }
 
-/// Parses an object name into backup number and part. Accepts only the exact output of `name_of`.
+/// Parses an object name into number and part. Accepts only the exact output of `name_of`.
 fn parse(name: &str) -> Option<(u64, u64)> {
     let (number, part) = name.split_once('.').unwrap_or((name, "0"));
     Some((number.parse().ok()?, part.parse().ok()?)).filter(|&(number, part)| name_of(number, part) == name)
@@ -53,7 +53,7 @@ fn damaged(number: u64, why: &str) -> FilesError {
 impl Store {
     /// Stores a backup of the controllers and returns its number. The store must be claimed. May block.
     pub async fn put_controller_backup(&self, made_at_ms: u64, mut backup: impl Read) -> Result<u64> {
-        let objects = self.backup_objects().await?;
+        let objects = self.numbered_objects(&Folder::Controllers).await?;
         self.create_private(&Folder::Controllers).await?;
         let number = objects.last().map_or(0, |(number, _)| number.saturating_add(1)).max(made_at_ms);
         let mut hasher = blake3::Hasher::new();
@@ -74,7 +74,7 @@ impl Store {
 
     /// Deletes all backups except those in `needed` and the newest 48 that are not in `damaged`.
     pub(crate) async fn prune_controller_backups(&self, needed: &[u64], damaged: &[u64]) -> Result<()> {
-        let mut objects = self.backup_objects().await?;
+        let mut objects = self.numbered_objects(&Folder::Controllers).await?;
         let mut kept = indexed(&objects);
         kept.retain(|number| !damaged.contains(number));
         kept.truncate(KEPT_MAX);
@@ -88,7 +88,7 @@ impl Store {
 
     /// Returns the numbers of the complete backups, newest first.
     pub async fn controller_backups(&self) -> Result<Vec<u64>> {
-        Ok(indexed(&self.backup_objects().await?))
+        Ok(indexed(&self.numbered_objects(&Folder::Controllers).await?))
     }
 
     /// Returns the first bytes of a backup, which contain its header, without verifying them.
@@ -128,9 +128,9 @@ impl Store {
         serde_json::from_slice(&index).map_err(|_| damaged(number, "it is not an index"))
     }
 
-    /// Lists the backup objects as (number, part), in ascending order.
-    async fn backup_objects(&self) -> Result<Vec<(u64, u64)>> {
-        let listing = self.list(&Folder::Controllers).await?;
+    /// Lists the objects of `folder` that [`name_of`] has named, as (number, part), in ascending order.
+    pub(super) async fn numbered_objects(&self, folder: &Folder) -> Result<Vec<(u64, u64)>> {
+        let listing = self.list(folder).await?;
         let mut objects: Vec<_> = listing.iter().filter_map(|(name, _)| parse(name)).collect();
         objects.sort_unstable();
         Ok(objects)

@@ -1,6 +1,7 @@
 //! Tracks a transfer's progress, for progress bars and for stall detection.
 
 use parking_lot::Mutex;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -52,14 +53,8 @@ impl Progress {
 
     /// While `wait` runs, counts the steps of the transfers ahead in the queue (`others`) as this one's own.
     pub(crate) async fn behind<T>(&self, others: &'static AtomicU64, wait: impl Future<Output = T>) -> T {
-        struct Waiting<'a>(&'a Progress);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.0.lock().behind = None;
-            }
-        }
         self.0.lock().behind = Some((others, others.load(Relaxed)));
-        let _waiting = Waiting(self);
+        let _waiting = DropGuard::new(&self.0, |counters| counters.lock().behind = None);
         wait.await
     }
 }

@@ -9,7 +9,7 @@ use crate::capture::update::{apply, attach_by_path};
 use crate::format::catalog::{Catalog, Part};
 use crate::format::tree::Node;
 use crate::store::KeyStore;
-use crate::store::error::{FilesError, Result};
+use crate::store::error::{Result, unless_damaged};
 use holdfast_types::files::SaveId;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -62,9 +62,8 @@ impl KeyStore {
     ) -> Result<bool> {
         // Count as a download: a backend's start may wait for this, so it must not queue behind saves.
         let (transfer, _cancel) = DOWNLOADS.enter(self, progress).await;
-        let mut catalog = match self.catalog(id, &transfer).await {
-            Err(FilesError::Damaged(_)) => return Ok(false),
-            read => read?.1,
+        let Some((_, mut catalog)) = unless_damaged(self.catalog(id, &transfer).await)? else {
+            return Ok(false);
         };
         let mut tracker = Tracker::new(dir, exclude.clone(), None);
         let mut run = move || {

@@ -50,6 +50,14 @@ pub struct NewSave {
     pub keep_ms: u64,
 }
 
+impl NewSave {
+    /// Describes a save of format 1 that reuses its parent's blocks.
+    pub fn new(id: SaveId, kind: SaveKind, parent: Option<SaveId>, now_ms: u64, keep_ms: u64) -> Self {
+        let format = SaveFormat::V1;
+        Self { id, kind, parent, donor: None, logged_head: None, reuses: true, format, now_ms, keep_ms }
+    }
+}
+
 /// The listing of a new save, with the objects that it refers to.
 pub(crate) enum NewListing {
     /// Format 1. The object index `objects.len()` refers to the chunks at the end of the manifest itself.

@@ -365,9 +365,4 @@ impl Objects for Controllers {
             .map_err(|error| FilesError::Store(format!("the response is no listing: {error}")))?;
         Ok(listing.into_iter().collect())
     }
-
-    /// Does nothing: each controller collects the garbage in its own replica.
-    async fn delete(&self, _: &Folder, _: &str) -> Result<()> {
-        Ok(())
-    }
 }

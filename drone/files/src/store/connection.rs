@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use std::error::Error;
 use std::io::{self, ErrorKind, IoSlice};
+use std::mem::DropGuard;
 use std::os::fd::{AsRawFd, RawFd};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -63,11 +64,11 @@ impl MeteredClient {
         let mut response = self.0.request(request);
         // Declare this guard after `response`, so it is dropped first. Dropping `response` may hand the
         // connection to another request.
-        let mut unanswered = AbandonOnDrop(Some(connection.clone()));
+        let unanswered = DropGuard::new(connection.clone(), abandon);
         let mut meter = Meter::new(move || socket_of(&connection)?.delivery());
         match turn.watch(&mut meter, wait, &mut response).await.map_err(SendError::Stalled)? {
             Ok(response) => {
-                unanswered.disarm();
+                DropGuard::dismiss(unanswered);
                 Ok(response.map(|body| MeteredBody { body, meter, turn: turn.clone() }))
             }
             Err(error) if error.is_connect() => Err(SendError::Connect(error)),
@@ -96,21 +97,11 @@ impl MeteredBody {
 }
 
 /// Aborts a cancelled request's connection, so that hyper and the kernel stop sending its body.
-struct AbandonOnDrop(Option<CaptureConnection>);
-
-impl AbandonOnDrop {
-    fn disarm(&mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for AbandonOnDrop {
-    fn drop(&mut self) {
-        if let Some(socket) = self.0.as_ref().and_then(socket_of)
-            && socket.delivery().is_some_and(|it| it.has_backlog)
-        {
-            socket.is_abandoned.store(true, Relaxed);
-        }
+fn abandon(connection: CaptureConnection) {
+    if let Some(socket) = socket_of(&connection)
+        && socket.delivery().is_some_and(|it| it.has_backlog)
+    {
+        socket.is_abandoned.store(true, Relaxed);
     }
 }
 

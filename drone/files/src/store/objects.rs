@@ -118,6 +118,9 @@ pub trait Objects: Send + Sync {
     /// Lists the names and sizes of a folder's objects, in any order.
     async fn list(&self, folder: &Folder) -> Result<Vec<(String, u64)>>;
 
-    /// Deletes an object. A missing object is not an error.
-    async fn delete(&self, folder: &Folder, name: &str) -> Result<()>;
+    /// Deletes an object. A missing object is not an error. The default does nothing, since each controller
+    /// collects the garbage in its own replica of the built-in store.
+    async fn delete(&self, _folder: &Folder, _name: &str) -> Result<()> {
+        Ok(())
+    }
 }

@@ -2,7 +2,7 @@
 
 use crate::format::retention;
 use crate::store::KeyStore;
-use crate::store::error::{FilesError, Result};
+use crate::store::error::{Result, unless_damaged};
 use crate::store::objects::ObjectName;
 use crate::transfer::history::{marked_deletion, saves_in};
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -75,21 +75,15 @@ impl KeyStore {
         };
         kept.retain(|(save, _)| present.contains(&save.id));
         for (save, _) in &kept {
-            match self.spare(save.id, &mut garbage).await {
-                Err(FilesError::Damaged(_)) if save.kind == SaveKind::Delete => {}
-                // The damaged manifest may still be repaired, and can refer to any object up to its own save.
-                Err(FilesError::Damaged(_)) => garbage.retain(|object| object.save > save.id),
-                result => result?,
+            // A damaged manifest may still be repaired, and can refer to any object up to its own save.
+            if !self.spare(save.id, &mut garbage).await? && save.kind != SaveKind::Delete {
+                garbage.retain(|object| object.save > save.id);
             }
         }
         for &id in named {
-            match self.spare(id, &mut garbage).await {
-                Err(FilesError::Damaged(_)) if present.contains(&id) => {
-                    garbage.retain(|object| object.save > id)
-                }
-                // Skip a deleted checkpoint, which a cluster restored from a backup can still name.
-                Err(FilesError::Damaged(_)) => {}
-                result => result?,
+            // Skip a deleted checkpoint, which a cluster restored from a backup can still name.
+            if !self.spare(id, &mut garbage).await? && present.contains(&id) {
+                garbage.retain(|object| object.save > id);
             }
         }
         // Keep the objects of saves after `anchor`: if this collection is overdue, a restore may refer to a
@@ -100,10 +94,7 @@ impl KeyStore {
             later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);
         let ends: BTreeSet<SaveId> = ends.collect();
         for later in ends {
-            match self.spare(later, &mut garbage).await {
-                Err(FilesError::Damaged(_)) => {}
-                result => result?,
-            }
+            self.spare(later, &mut garbage).await?;
         }
 
         let mut objects = Vec::from_iter(garbage);
@@ -111,13 +102,12 @@ impl KeyStore {
         Ok(Garbage { objects, more_in_ms: kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min() })
     }
 
-    /// Removes the objects that `save` needs from `garbage`.
-    async fn spare(&self, save: SaveId, garbage: &mut BTreeSet<ObjectName>) -> Result<()> {
+    /// Removes the objects that `save` needs from `garbage`. Returns false if its manifest is unusable.
+    async fn spare(&self, save: SaveId, garbage: &mut BTreeSet<ObjectName>) -> Result<bool> {
         if !garbage.is_empty() {
-            for object in self.manifest(save).await?.objects() {
-                garbage.remove(&object);
-            }
+            let Some(manifest) = unless_damaged(self.manifest(save).await)? else { return Ok(false) };
+            manifest.objects().for_each(|object| _ = garbage.remove(&object));
         }
-        Ok(())
+        Ok(true)
     }
 }

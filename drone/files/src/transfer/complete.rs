@@ -7,17 +7,17 @@ use crate::budget::{DOWNLOADS, blocking};
 use crate::format::chunk::{Chunk, Object, Span};
 use crate::format::manifest::{Manifest, SUMMARY_END_MAX, identify_manifest};
 use crate::format::retention;
-use crate::store::error::{FilesError, Result};
+use crate::store::error::{Result, unless_damaged};
 use crate::store::objects::{Folder, ObjectName};
 use crate::store::retry::RequestKind::Read;
 use crate::store::{KeyStore, Store};
 use crate::transfer::history::{DELETION_TEXT, deletion_marker};
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::{StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::{HashMap, HashSet};
 
-type Chunks = HashMap<ObjectName, Vec<Chunk>>;
+pub(crate) type Chunks = HashMap<ObjectName, Vec<Chunk>>;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
@@ -48,7 +48,7 @@ impl Completed {
 }
 
 /// Returns the objects that a store must have before `manifest` is written to it.
-fn other_objects(manifest: &Manifest) -> Vec<Object> {
+pub(crate) fn other_objects(manifest: &Manifest) -> Vec<Object> {
     manifest.slots.iter().flatten().copied().filter(|it| it.name() != manifest.name()).collect()
 }
 
@@ -63,7 +63,7 @@ fn needs(manifest: &Manifest) -> Vec<(ObjectName, u64)> {
 
 impl KeyStore {
     /// Copies objects until this store could restore the save `id` alone. `given` is its manifest, if the
-    /// caller has it. Fails with [`FilesError::Damaged`] if neither store has a good copy of an object.
+    /// caller has it. Fails with `FilesError::Damaged` if neither store has a good copy of an object.
     pub async fn complete(&self, id: SaveId, given: Option<Bytes>, from: Source<'_>) -> Result<Completed> {
         let (namespace, name) = self.names();
         let source = from.store.key(namespace, name);
@@ -82,7 +82,7 @@ impl KeyStore {
                     None => source.get(name, None).await?,
                 };
                 let manifest = source.manifest_of(id, &bytes).await?;
-                source.check_object(&manifest.own, &bytes, &[])?;
+                source.check_object(&manifest.own, &bytes, &Chunks::new())?;
                 unwritten = Some(bytes);
                 manifest
             }
@@ -93,15 +93,11 @@ impl KeyStore {
         // Copy older saves' manifests last: until this save is complete, one could pass for the latest save.
         objects.sort_by_key(|object| object.part == 0);
         let needs_chunks = from.is_verified && (unwritten.is_some() || !objects.is_empty());
-        let chunks = if needs_chunks { source.chunks(id).await? } else { Chunks::new() };
-        let chunks_in = |object: &Object| chunks.get(&object.name()).map_or(&[][..], Vec::as_slice);
-        let copies: Vec<_> = objects
-            .iter()
-            .map(|it| self.copy_object(&source, *it, chunks_in(it), it.name()).boxed())
-            .collect();
-        futures::stream::iter(copies).buffer_unordered(from.objects_at_once).try_collect::<()>().await?;
+        let chunks = if needs_chunks { source.chunks(id).await?.1 } else { Chunks::new() };
+        let copies = objects.iter().map(|it| (*it, it.name())).collect();
+        self.copy_objects(&source, copies, &chunks, from.objects_at_once).await?;
         if let Some(bytes) = unwritten {
-            source.check_object(&manifest.own, &bytes, chunks_in(&manifest.own))?;
+            source.check_object(&manifest.own, &bytes, &chunks)?;
             self.put_save(name, vec![bytes]).await?;
             objects.extend((!is_given).then_some(manifest.own));
         }
@@ -120,7 +116,7 @@ impl KeyStore {
     /// store has those objects, [`Self::complete`] would only write the manifest.
     pub async fn needs_of(&self, id: SaveId, bytes: &Bytes) -> Result<(Completed, Vec<(ObjectName, u64)>)> {
         let manifest = self.manifest_of(id, bytes).await?;
-        self.check_object(&manifest.own, bytes, &[])?;
+        self.check_object(&manifest.own, bytes, &Chunks::new())?;
         let needed = needs(&manifest);
         let Manifest { save, earlier, .. } = manifest;
         Ok((Completed { save, earlier, copied_objects: 0, copied_bytes: 0 }, needed))
@@ -139,45 +135,46 @@ impl KeyStore {
         // Ask for the size before reading. The built-in store can report a missing object to a size request
         // with a majority of the controllers, but to a read only if all of them respond.
         let Some(size) = self.size(ObjectName { save: id, part: 0 }).await? else { return Ok(None) };
-        match self.manifest(id).await {
-            Ok(manifest) => Ok((size == manifest.own.size()).then_some(manifest)),
-            Err(FilesError::Damaged(_)) => Ok(None),
-            Err(error) => Err(error),
-        }
+        Ok(unless_damaged(self.manifest(id).await)?.filter(|manifest| size == manifest.own.size()))
     }
 
-    /// Returns the save's chunks by object. Reading the listing also verifies its pages.
-    async fn chunks(&self, id: SaveId) -> Result<Chunks> {
-        let (turn, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let (manifest, mut catalog) = self.catalog(id, &turn).await?;
+    /// Returns the save's manifest, and by object the chunks of its files and the pages of its listing.
+    pub(crate) async fn chunks(&self, id: SaveId) -> Result<(Manifest, Chunks)> {
+        let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
+        let (manifest, mut catalog) = self.catalog(id, &transfer).await?;
         blocking(move || {
             let mut chunks = Chunks::new();
-            catalog.each_item(|item| {
-                if let Some(extent) = item.extent()
-                    && let Some(object) = manifest.slots[extent.chunk.slot as usize]
-                {
-                    chunks.entry(object.name()).or_default().push(extent.chunk);
+            let mut add = |chunk: Chunk| {
+                if let Some(object) = manifest.slots[chunk.slot as usize] {
+                    chunks.entry(object.name()).or_default().push(chunk);
                 }
-            })?;
-            Ok(chunks)
+            };
+            catalog.stored_pages().for_each(&mut add);
+            catalog.each_item(|item| item.extent().into_iter().for_each(|extent| add(extent.chunk)))?;
+            Ok((manifest, chunks))
         })
         .await
     }
 
-    /// Copies `object` from `source` to the name `to`, after verifying its size and `chunks`.
-    pub(crate) async fn copy_object(
+    /// Copies each object from `source` to the name beside it, after verifying its size and its `chunks`.
+    pub(crate) async fn copy_objects(
         &self,
         source: &Self,
-        object: Object,
-        chunks: &[Chunk],
-        to: ObjectName,
+        copies: Vec<(Object, ObjectName)>,
+        chunks: &Chunks,
+        at_once: usize,
     ) -> Result<()> {
-        let bytes = source.get(object.name(), None).await?;
-        source.check_object(&object, &bytes, chunks)?;
-        self.put(to, vec![bytes]).await
+        let copy = |(object, to): (Object, ObjectName)| async move {
+            let bytes = source.get(object.name(), None).await?;
+            source.check_object(&object, &bytes, chunks)?;
+            self.put(to, vec![bytes]).await
+        };
+        futures::stream::iter(copies).map(copy).buffer_unordered(at_once).try_collect().await
     }
 
-    pub(crate) fn check_object(&self, object: &Object, bytes: &[u8], chunks: &[Chunk]) -> Result<()> {
+    /// Verifies the size of an object, and the hashes of those `chunks` that are in it.
+    pub(crate) fn check_object(&self, object: &Object, bytes: &[u8], chunks: &Chunks) -> Result<()> {
+        let chunks = chunks.get(&object.name()).map_or_default(Vec::as_slice);
         if bytes.len() as u64 != object.size() {
             return Err(self.damaged(object.name(), "it has the wrong size"));
         }

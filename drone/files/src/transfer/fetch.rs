@@ -14,6 +14,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::SaveId;
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::ops::Range;
 
 /// The size limit of a request whose chunks get copied elsewhere. The memory budget counts only the copy.
 pub(crate) const COPIED_SPAN_BYTES_MAX: usize = 512 << 10;
@@ -59,12 +60,7 @@ impl KeyStore {
         let fetched = match &manifest.listing {
             Listing::Whole { range, hash } => {
                 let known = admit(range.len(), &mut prefix, transfer).await;
-                let tree = self.read_range(name, &known, range.clone()).await?;
-                let hashed = tree.clone();
-                if blocking(move || Ok(blake3::hash(&hashed))).await? != *hash {
-                    return Err(self.damaged(name, "the checksum of its tree does not match"));
-                }
-                Fetched::Whole(tree)
+                Fetched::Whole(self.read_tree(name, &known, range.clone(), *hash).await?)
             }
             Listing::Paged(index) => {
                 let mut pages = Pages { index: Vec::new(), leaves: Vec::new() };
@@ -84,6 +80,19 @@ impl KeyStore {
             }
         };
         Ok((manifest, fetched, prefix))
+    }
+
+    /// Reads and verifies a listing of format 1. `prefix` is the cached start of the manifest `name`.
+    pub(crate) async fn read_tree(
+        &self,
+        name: ObjectName,
+        prefix: &Bytes,
+        range: Range<usize>,
+        hash: [u8; 32],
+    ) -> Result<Bytes> {
+        let tree = self.read_range(name, prefix, range).await?;
+        let intact = blocking(move || Ok((blake3::hash(&tree) == hash).then_some(tree))).await?;
+        intact.ok_or_else(|| self.damaged(name, "the checksum of its tree does not match"))
     }
 
     async fn read_pages(

@@ -8,8 +8,8 @@ use crate::format::manifest::{Listing, NewListing, NewSave};
 use crate::store::KeyStore;
 use crate::store::error::Result;
 use crate::store::objects::ObjectName;
+use crate::transfer::complete::Chunks;
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
 
 /// The limit on concurrent copies, in a store that cannot link objects.
@@ -50,21 +50,14 @@ impl KeyStore {
                 NewListing::Paged { slots, tail_slot, index }
             }
             Listing::Whole { range, hash } => {
-                let tree = source.read_range(name, &Bytes::new(), range).await?;
-                if *blake3::hash(&tree).as_bytes() != hash {
-                    return Err(source.damaged(name, "the checksum of its listing does not match"));
-                }
+                let tree = source.read_tree(name, &Bytes::new(), range, hash).await?;
                 NewListing::Whole { objects: slots.into_iter().flatten().collect(), tree }
             }
         };
         let names: Vec<(String, String)> =
             copies.iter().map(|(object, to)| (object.name().to_string(), to.to_string())).collect();
         if !self.link(source, names).await? {
-            let copies: Vec<_> = copies
-                .into_iter()
-                .map(|(object, to)| self.copy_object(source, object, &[], to).boxed())
-                .collect();
-            futures::stream::iter(copies).buffer_unordered(OBJECTS_AT_ONCE).try_collect::<()>().await?;
+            self.copy_objects(source, copies, &Chunks::new(), OBJECTS_AT_ONCE).await?;
         }
         let earlier = self.earlier(None, &new).await?;
         // Date a fork of an imported archive by its own id, which is how `is_from_archive` recognises one.

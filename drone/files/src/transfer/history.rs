@@ -6,7 +6,7 @@
 
 use crate::format::retention;
 use crate::store::KeyStore;
-use crate::store::error::{FilesError, Result};
+use crate::store::error::{FilesError, Result, unless_damaged};
 use crate::store::objects::ObjectName;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::BTreeSet;
@@ -83,10 +83,9 @@ impl KeyStore {
         let present: BTreeSet<_> = self.list().await?.into_iter().map(|(object, _)| object).collect();
         let mut complete = Vec::new();
         for save in saves {
-            match self.manifest(save.id).await {
-                Ok(manifest) if manifest.objects().any(|object| !present.contains(&object)) => {}
-                Ok(_) | Err(FilesError::Damaged(_)) => complete.push(*save),
-                Err(error) => return Err(error),
+            let manifest = unless_damaged(self.manifest(save.id).await)?;
+            if manifest.is_none_or(|manifest| manifest.objects().all(|object| present.contains(&object))) {
+                complete.push(*save);
             }
         }
         Ok(complete)
@@ -94,27 +93,25 @@ impl KeyStore {
 
     /// Returns the save `head` and the earlier ones that it lists, newest first. Tolerates damaged manifests.
     pub(crate) async fn lineage(&self, head: SaveId, logged_head: Option<Save>) -> Result<Vec<Save>> {
-        match self.manifest(head).await {
-            Err(FilesError::Damaged(_)) => {}
-            read => return read.map(|manifest| [vec![manifest.save], manifest.earlier].concat()),
+        if let Some(manifest) = unless_damaged(self.manifest(head).await)? {
+            return Ok([vec![manifest.save], manifest.earlier].concat());
         }
         let listing = self.list().await?;
         let mut ids = saves_in(&listing);
         ids.extend(logged_head.map(|save| save.id));
         let mut lineage: Vec<Save> = Vec::new();
         for &id in ids.range(..=head).rev() {
-            match self.manifest(id).await {
-                Ok(manifest)
+            match unless_damaged(self.manifest(id).await)? {
+                Some(manifest)
                     if lineage.last().is_some_and(|next| is_abandoned_upload(&manifest.save, next)) => {}
-                Ok(manifest) => return Ok([lineage, vec![manifest.save], manifest.earlier].concat()),
-                Err(FilesError::Damaged(_)) => {
+                Some(manifest) => return Ok([lineage, vec![manifest.save], manifest.earlier].concat()),
+                None => {
                     let known = logged_head.filter(|save| save.id == id).or(marked_deletion(&listing, id));
                     lineage.extend(known);
                     if known.is_some_and(|save| save.kind == SaveKind::Delete) {
                         break;
                     }
                 }
-                Err(error) => return Err(error),
             }
         }
         Ok(lineage)

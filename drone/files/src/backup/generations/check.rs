@@ -1,12 +1,11 @@
 //! Checks that a key's saves can be restored, and repairs their objects from another store.
 
-use crate::budget::progress::Progress;
-use crate::budget::{DOWNLOADS, blocking};
-use crate::format::chunk::{Chunk, Object};
+use crate::format::chunk::Object;
 use crate::format::manifest::{DAMAGE_ADVICE, Listing, Manifest};
 use crate::store::KeyStore;
 use crate::store::error::{FilesError, Result};
 use crate::store::objects::ObjectName;
+use crate::transfer::complete::{Chunks, other_objects};
 use bytes::Bytes;
 use holdfast_types::files::SaveId;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -73,17 +72,19 @@ impl KeyStore {
     }
 
     async fn read_in_full(&self, id: SaveId, source: Option<&Self>, read: &mut SavesRead) -> Result<()> {
-        let objects = match (self.chunks_and_pages(id).await, source) {
+        let (manifest, chunks) = match (self.chunks(id).await, source) {
             (Err(damage @ FilesError::Damaged(_)), Some(source)) => {
-                source.chunks_and_pages(id).await.map_err(|_| damage)?
+                source.chunks(id).await.map_err(|_| damage)?
             }
-            (objects, _) => objects?,
+            (listed, _) => listed?,
         };
         let mut result = Ok(());
-        for (object, chunks) in objects {
+        // Repair the manifest last, after the objects that it needs.
+        for object in other_objects(&manifest).into_iter().chain([manifest.own]) {
             let name = object.name();
-            if read.verified.get(&name).is_some_and(|good| chunks.iter().all(|it| good.contains(&it.offset)))
-                && name.save != id
+            let offsets = || chunks.get(&name).into_iter().flatten().map(|chunk| chunk.offset);
+            if name.save != id
+                && read.verified.get(&name).is_some_and(|good| offsets().all(|it| good.contains(&it)))
             {
                 continue;
             }
@@ -99,39 +100,19 @@ impl KeyStore {
                 self.put(name, vec![bytes]).await?;
                 read.repaired_objects += 1;
             }
-            read.verified.entry(name).or_default().extend(chunks.iter().map(|chunk| chunk.offset));
+            read.verified.entry(name).or_default().extend(offsets());
         }
         result
     }
 
-    /// Returns each object of a save with the chunks that the save uses in it. The manifest is last.
-    async fn chunks_and_pages(&self, id: SaveId) -> Result<Vec<(Object, Vec<Chunk>)>> {
-        let (transfer, _cancel) = DOWNLOADS.enter(self, &Progress::default()).await;
-        let (manifest, mut catalog) = self.catalog(id, &transfer).await?;
-        blocking(move || {
-            let mut by_slot: HashMap<u32, Vec<Chunk>> = HashMap::new();
-            let mut add = |chunk: Chunk| by_slot.entry(chunk.slot).or_default().push(chunk);
-            catalog.stored_pages().for_each(&mut add);
-            catalog.each_item(|item| item.extent().into_iter().for_each(|extent| add(extent.chunk)))?;
-            let slots = (0..).zip(&manifest.slots);
-            let mut objects: Vec<(Object, Vec<Chunk>)> = slots
-                .filter_map(|(slot, object)| Some(((*object)?, by_slot.remove(&slot).unwrap_or_default())))
-                .collect();
-            objects.sort_by_key(|(object, _)| object.name() == manifest.name());
-            Ok(objects)
-        })
-        .await
-    }
-
     /// Reads an object, and verifies the parts that the save `id` uses.
-    async fn good_object(&self, id: SaveId, object: &Object, chunks: &[Chunk]) -> Result<Bytes> {
+    async fn good_object(&self, id: SaveId, object: &Object, chunks: &Chunks) -> Result<Bytes> {
         let bytes = self.get(object.name(), None).await?;
         self.check_object(object, &bytes, chunks)?;
         if object.name() == (ObjectName { save: id, part: 0 })
             && let Listing::Whole { range, hash } = self.manifest_of(id, &bytes).await?.listing
-            && bytes.get(range).is_none_or(|tree| blake3::hash(tree) != hash)
         {
-            return Err(self.damaged(object.name(), "the checksum of its tree does not match"));
+            self.read_tree(object.name(), &bytes, range, hash).await?;
         }
         Ok(bytes)
     }

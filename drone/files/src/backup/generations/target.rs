@@ -3,6 +3,7 @@
 use super::check::finding;
 use super::index::{BackupGeneration, GenerationIndex};
 use super::kept::{KeptSaves, SaveHold};
+use crate::backup::backups::name_of;
 use crate::budget::blocking;
 use crate::store::error::{FilesError, Result};
 use crate::store::objects::{Folder, ObjectName};
@@ -15,33 +16,15 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// A backup's index is stored twice, since it cannot be repaired from the store that is backed up.
-const INDEX_COPIES: [u8; 2] = [1, 2];
-
-/// The serial number of an index, and the number of its copy.
-type IndexName = (u64, u8);
-
-fn index_name((serial, copy): IndexName) -> String {
-    format!("{serial:020}.{copy}")
-}
-
-/// Lists the stored copies of the index, in ascending order.
-async fn list_indexes(store: &Store) -> Result<Vec<IndexName>> {
-    let parse = |name: &str| {
-        let (serial, copy) = name.split_once('.')?;
-        Some((serial.parse().ok()?, copy.parse().ok()?)).filter(|&parsed| index_name(parsed) == name)
-    };
-    let mut names: Vec<IndexName> =
-        store.list(&Folder::Generations).await?.iter().filter_map(|(name, _)| parse(name)).collect();
-    names.sort_unstable();
-    Ok(names)
-}
+const INDEX_COPIES: [u64; 2] = [1, 2];
 
 /// A snapshot of the target of `holdfast files backup`, taken when it was opened.
 #[derive(Debug)]
 pub struct Backup {
     pub(super) store: Store,
     pub(super) index: Mutex<GenerationIndex>,
-    stored: Vec<IndexName>,
+    /// The serial number and the copy number of each stored index, in ascending order.
+    stored: Vec<(u64, u64)>,
     /// How long old generations are kept. `Some(0)` is an explicit choice, and `None` means the default.
     pub(super) retention_ms: Option<u64>,
     pub(super) index_damage: Option<String>,
@@ -56,17 +39,17 @@ impl Backup {
             return Err(FilesError::Invalid(format!("{url} has no backup of files; check the URL{mount}")));
         }
         loop {
-            let stored = list_indexes(store).await?;
+            let stored = store.numbered_objects(&Folder::Generations).await?;
             let mut newest = None;
             let mut intact = 0;
-            for &name in &stored {
-                let read = finding(store.read(&Folder::Generations, &index_name(name), None).await)?;
+            for &(serial, copy) in &stored {
+                let read = finding(store.read(&Folder::Generations, &name_of(serial, copy), None).await)?;
                 if let Some(bytes) = read.ok().filter(|bytes| GenerationIndex::is_intact(bytes)) {
                     newest = Some(bytes);
                     intact += 1;
                 }
             }
-            if intact < stored.len() && list_indexes(store).await? != stored {
+            if intact < stored.len() && store.numbered_objects(&Folder::Generations).await? != stored {
                 // A backup run has replaced the index meanwhile, so try again.
                 continue;
             }
@@ -210,7 +193,8 @@ impl Backup {
     /// Fails if another backup run has written an index. The backup lock does not exclude runs that reach the
     /// same target by another URL.
     pub(super) async fn check_unchanged(&self) -> Result<()> {
-        if list_indexes(&self.store).await?.iter().all(|name| self.stored.contains(name)) {
+        let listed = self.store.numbered_objects(&Folder::Generations).await?;
+        if listed.iter().all(|name| self.stored.contains(name)) {
             return Ok(());
         }
         let url = self.store.url();
@@ -228,11 +212,11 @@ impl Backup {
         for copy in INDEX_COPIES {
             // Record the object before writing it, since a failed write may still have happened.
             self.stored.push((serial, copy));
-            self.store.write(&Folder::Generations, &index_name((serial, copy)), vec![bytes.clone()]).await?;
+            self.store.write(&Folder::Generations, &name_of(serial, copy), vec![bytes.clone()]).await?;
         }
-        for name in outdated {
-            self.store.delete(&Folder::Generations, &index_name(name)).await?;
-            self.stored.retain(|stored| *stored != name);
+        for (serial, copy) in outdated {
+            self.store.delete(&Folder::Generations, &name_of(serial, copy)).await?;
+            self.stored.retain(|stored| *stored != (serial, copy));
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use crate::format::catalog::Catalog;
 use crate::format::chunk::BLOCK_BYTES;
 use crate::format::tree::Kind;
 use crate::store::error::Result;
+use crate::transfer::disk::{inspect, names};
 
 const WINDOW_BYTES: u64 = 16 * BLOCK_BYTES as u64;
 
@@ -92,14 +93,12 @@ impl Tracker {
         let path = self.mirror.path(id);
         let mut differs = false;
         let mut count = 0;
-        for entry in rustix::fs::Dir::read_from(fd).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            let name = Name::from(entry.file_name().to_bytes());
+        for name in names(fd).map_err(failed)? {
+            let name = Name::from(name.map_err(failed)?.to_bytes());
             if self.mirror.child(id, &name).is_some() {
                 count += 1;
-            } else if !matches!(&*name, b"." | b"..") && !name.ends_with(crate::capture::sqlite::INDEX_SUFFIX)
-            {
-                let stat = crate::transfer::disk::inspect(fd, &name).ok().flatten().map(|(_, stat)| stat);
+            } else if !name.ends_with(crate::capture::sqlite::INDEX_SUFFIX) {
+                let stat = inspect(fd, &name).ok().flatten().map(|(_, stat)| stat);
                 let kind = stat.as_ref().and_then(Stamp::of).map(|stamp| stamp.node.kind);
                 differs |=
                     kind.is_some_and(|kind| !self.exclude.matches(&path, &name, kind == Kind::Directory));
