@@ -4,7 +4,7 @@
 
 use crate::busy_keys::{BUSY_DELAY, BUSY_SAVES, BusyKeys};
 use crate::completer::Completer;
-use crate::disk::{Disk, unless_missing};
+use crate::disk::Disk;
 use crate::error::{ReplicaError, Result};
 use crate::own::ReplicaDirectory;
 use crate::raft::{SCAN_ROWS, folder_of, key_of};
@@ -17,7 +17,6 @@ use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -336,19 +335,12 @@ impl Collector {
         after: Option<SaveId>,
     ) -> Result<Vec<(ObjectName, Duration)>> {
         let path = folder_of(key).path();
-        let list = move |disk: &Disk| -> io::Result<_> {
-            let mut objects = Vec::new();
-            for entry in unless_missing(std::fs::read_dir(disk.root.join(path)))?.into_iter().flatten() {
-                let entry = entry?;
-                let object = entry.file_name().to_str().and_then(ObjectName::parse);
-                if let Some(object) = object.filter(|object| Some(object.save) > after) {
-                    objects.push((object, entry.metadata()?.modified()?.elapsed().unwrap_or_default()));
-                }
-            }
-            objects.sort_unstable();
-            Ok(objects)
+        let list = move |_: &ReplicaDirectory, disk: &Disk| {
+            let later = disk.objects(&path)?.into_iter().filter(|object| Some(object.save) > after);
+            let modified = |object| disk.root.join(format!("{path}/{object}")).symlink_metadata()?.modified();
+            later.map(|object| Ok((object, modified(object)?.elapsed().unwrap_or_default()))).collect()
         };
-        self.completer.own.on_disk(Bulk, |_, disk| list(disk)).await
+        self.completer.own.on_disk(Bulk, list).await
     }
 }
 

@@ -13,7 +13,7 @@ use crate::search::MissingOn;
 use crate::wire::SMALL_BYTES_MAX;
 use crate::wire::SizeClass::Small;
 use bytes::Bytes;
-use holdfast_files::{Completed, FilesError, Folder, KeyStore, ObjectName, Source, Store};
+use holdfast_files::{Completed, Folder, KeyStore, ObjectName, Source, Store, unless_damaged};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{DirectoryId, Save, SaveId};
 use parking_lot::Mutex;
@@ -135,10 +135,7 @@ impl Completer {
     /// Returns the save's summary if this replica has all of its objects, judged by size. Fetches nothing.
     pub async fn find_complete(&self, key: &KeyConfig, save: SaveId) -> Result<Option<Completed>> {
         let itself = Source { store: &self.summaries, is_verified: false, objects_at_once: 1 };
-        match self.key_store(key).complete(save, None, itself).await {
-            Err(FilesError::Damaged(_)) => Ok(None),
-            result => Ok(Some(result?)),
-        }
+        Ok(unless_damaged(self.key_store(key).complete(save, None, itself).await)?)
     }
 
     /// Fetches the save's objects that this replica lacks. Does not sync the names of those it already has.

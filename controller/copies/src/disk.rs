@@ -19,6 +19,7 @@ use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tempfile::TempPath;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 const INCOMING: &str = "incoming";
@@ -86,22 +87,13 @@ pub(crate) fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
 
 /// A temporary file in `incoming/`, which is removed on drop unless it was renamed into place.
 pub(crate) struct Incoming {
-    path: PathBuf,
+    path: TempPath,
     unsynced: Option<File>,
-    is_gone: bool,
 }
 
 impl Incoming {
     pub fn sync(&mut self) -> io::Result<()> {
         self.unsynced.take().map_or(Ok(()), |file| file.sync_all())
-    }
-}
-
-impl Drop for Incoming {
-    fn drop(&mut self) {
-        if !self.is_gone {
-            let _ = fs::remove_file(&self.path);
-        }
     }
 }
 
@@ -189,20 +181,20 @@ impl Disk {
         self.sync_name(path)
     }
 
-    fn incoming(&self) -> Incoming {
+    fn incoming(&self) -> io::Result<Incoming> {
         let path = self.root.join(format!("{INCOMING}/{:016x}", rand::random::<u64>()));
-        Incoming { path, unsynced: None, is_gone: false }
+        Ok(Incoming { path: TempPath::try_from_path(path)?, unsynced: None })
     }
 
     pub fn receive(&self, bytes: &[u8]) -> io::Result<Incoming> {
-        let mut incoming = self.incoming();
+        let mut incoming = self.incoming()?;
         incoming.unsynced = Some(write_unsynced(&incoming.path, bytes)?);
         Ok(incoming)
     }
 
     /// Hard-links `twin` instead of writing a file. Returns `None` if its bytes differ or linking fails.
     pub fn receive_as_link(&self, twin: &str, bytes: &[u8]) -> Option<Incoming> {
-        let incoming = self.incoming();
+        let incoming = self.incoming().ok()?;
         fs::hard_link(self.root.join(twin), &incoming.path).ok()?;
         let found = self.read(twin, 0..u64::MAX).ok()??;
         if found.integrity == Integrity::Damaged || found.bytes != bytes {
@@ -227,7 +219,7 @@ impl Disk {
             fs::rename(&incoming.path, &target)?;
         }
         // After replacing a file, still remove the temporary name: `rename` keeps it if both share an inode.
-        incoming.is_gone = replaced.is_none();
+        incoming.path.disable_cleanup(replaced.is_none());
         Ok(replaced)
     }
 
@@ -342,15 +334,6 @@ impl Disk {
         let mut files = list_directory(&self.root.join(path))?;
         files.sort_unstable();
         Ok(files)
-    }
-
-    pub fn has_key_folders(&self) -> io::Result<bool> {
-        for entry in unless_missing(fs::read_dir(self.root.join(KEYS)))?.into_iter().flatten() {
-            if entry?.file_type()?.is_dir() {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     pub fn key_folders(&self) -> io::Result<Vec<String>> {

@@ -114,10 +114,6 @@ impl Fetcher {
     }
 }
 
-fn read_only<T>() -> FilesResult<T> {
-    Err(FilesError::Invalid("the other copies are only read from here".into()))
-}
-
 #[async_trait]
 impl Objects for Fetcher {
     async fn get(
@@ -170,10 +166,6 @@ impl Objects for Fetcher {
     }
 
     async fn put(&self, _: &Folder, _: &str, _: Vec<Bytes>) -> FilesResult<()> {
-        read_only()
-    }
-
-    async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
-        read_only()
+        Err(FilesError::Invalid("the other copies are only read from here".into()))
     }
 }

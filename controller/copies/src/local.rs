@@ -149,9 +149,14 @@ impl LocalReplica {
 
     async fn handle(&self, request: Request, payload: Bytes) -> Result<Replied> {
         let own = &self.own;
-        if let Request::Put { folder, name } | Request::Get { folder, name, .. } = &request
-            && !is_valid_name(folder, name)
-        {
+        let has_valid_names = match &request {
+            Request::Put { folder, name } | Request::Get { folder, name, .. } => is_valid_name(folder, name),
+            Request::Link { from, to, names } => {
+                names.iter().all(|(old, new)| is_valid_name(from, old) && is_valid_name(to, new))
+            }
+            _ => true,
+        };
+        if !has_valid_names {
             return Err(ReplicaError::Failed("that is no name of an object".into()));
         }
         if request == Request::Report {
@@ -181,12 +186,8 @@ impl LocalReplica {
                 size.map_or(Reply::Lacks(directory), |size| Reply::Object(size, Integrity::Good))
             }
             Request::Get { folder, name, range } => {
-                self.completer.note_read(
-                    &folder,
-                    &name,
-                    range.as_ref().map_or(0, |it| it.start),
-                    REPLICA_HOLD,
-                );
+                let offset = range.as_ref().map_or(0, |it| it.start);
+                self.completer.note_read(&folder, &name, offset, REPLICA_HOLD);
                 own.read(&folder, &name, range).await?.map_or(Reply::Lacks(directory), |found| {
                     bytes = found.bytes.into();
                     Reply::Object(found.size, found.integrity)
@@ -197,12 +198,6 @@ impl LocalReplica {
                 Reply::Listing { objects: own.list(folder.path()).await?, was_complete }
             }
             Request::Link { from, to, names } => {
-                if !names
-                    .iter()
-                    .all(|(name, new_name)| is_valid_name(&from, name) && is_valid_name(&to, new_name))
-                {
-                    return Err(ReplicaError::Failed("that is no name of an object".into()));
-                }
                 key_of(&to).inspect(|key| self.collector.note_upload(key));
                 own.link(&from, &to, names).await?;
                 key_of(&to).inspect(|key| self.collector.note_late_upload(key));

@@ -16,6 +16,7 @@ use holdfast_types::files::{DirectoryId, SaveKind};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
+use std::mem::DropGuard;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
@@ -58,15 +59,6 @@ impl DeletionGuard {
 impl Drop for DeletionGuard {
     fn drop(&mut self) {
         self.0.is_stopped.store(true, SeqCst);
-    }
-}
-
-/// A guard that counts as a disk operation in progress until it is dropped.
-struct Operation(Arc<ReplicaDirectory>, u64);
-
-impl Drop for Operation {
-    fn drop(&mut self) {
-        self.0.state.lock().operations.remove(&self.1);
     }
 }
 
@@ -280,11 +272,11 @@ impl ReplicaDirectory {
             let number = state.next_operation;
             state.next_operation += 1;
             state.operations.insert(number, Instant::now());
-            Operation(self.clone(), number)
+            DropGuard::new(self.clone(), move |this| _ = this.state.lock().operations.remove(&number))
         };
         let (sender, result) = oneshot::channel();
         let run = move || {
-            let result = work(&operation.0, &operation.0.disk);
+            let result = work(&operation, &operation.disk);
             drop((operation, permit));
             drop(sender.send(result));
         };

@@ -62,8 +62,4 @@ impl Objects for OwnObjects {
     async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
         Ok(self.0.list(folder.path()).await?)
     }
-
-    async fn delete(&self, folder: &Folder, name: &str) -> FilesResult<()> {
-        Ok(self.0.delete(folder, vec![name.to_owned()]).await?)
-    }
 }

@@ -331,9 +331,4 @@ impl Objects for Quorum {
     async fn list(&self, folder: &Folder) -> FilesResult<Vec<(String, u64)>> {
         Ok(Self::list(self, folder.clone()).await?.into_iter().collect())
     }
-
-    /// Does nothing, because each controller deletes the garbage in its own replica.
-    async fn delete(&self, _: &Folder, _: &str) -> FilesResult<()> {
-        Ok(())
-    }
 }

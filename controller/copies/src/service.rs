@@ -81,14 +81,15 @@ impl BuiltInStore {
         tokio::join!(OptionFuture::from(local.map(LocalReplica::run)), registration, self.survey.run());
     }
 
-    /// Spawns `work` on the store's thread. Dropping the returned future cancels it.
-    fn run<T, E, F>(&self, work: F) -> impl Future<Output = Result<T, E>> + Send + use<T, E, F>
+    /// Runs `work` on the store's thread, with a clone of `self`. Dropping the returned future cancels it.
+    fn run<T, E, W, F>(&self, work: W) -> impl Future<Output = Result<T, E>> + Send + use<T, E, W, F>
     where
         T: Send + 'static,
         E: From<ReplicaError> + Send + 'static,
+        W: FnOnce(Self) -> F,
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
-        let task = AbortOnDropHandle::new(self.thread.spawn(work));
+        let task = AbortOnDropHandle::new(self.thread.spawn(work(self.clone())));
         async {
             task.await
                 .unwrap_or_else(|_| Err(ReplicaError::Failed("this controller is stopping".into()).into()))
@@ -101,37 +102,32 @@ impl BuiltInStore {
     }
 
     pub fn serve(&self, channel: Box<dyn Channel>) -> impl Future<Output = Result<()>> + Send + use<> {
-        let local = self.quorum.local.clone();
-        self.run(async move {
-            serve(local.as_deref(), channel).await;
+        self.run(async move |this| {
+            serve(this.quorum.local.as_deref(), channel).await;
             Ok(())
         })
     }
 
     /// Stores an object, and succeeds once a majority has it durably.
     pub async fn put(&self, folder: Folder, name: String, bytes: Bytes) -> Result<()> {
-        let quorum = self.quorum.clone();
-        self.run(async move { quorum.put(folder, name, bytes).await }).await
+        self.run(async move |this| this.quorum.put(folder, name, bytes).await).await
     }
 
     /// Like [`Self::put`], for a save's manifest, which a replica accepts only once it has the other objects.
     pub async fn put_save(&self, folder: Folder, save: SaveId, manifest: Bytes) -> Result<()> {
-        let quorum = self.quorum.clone();
-        self.run(async move { quorum.put_save(folder, save, manifest).await }).await
+        self.run(async move |this| this.quorum.put_save(folder, save, manifest).await).await
     }
 
     /// Returns a majority of the voters' replicas, each of which could restore the save alone.
     pub async fn confirm(&self, key: &KeyConfig, save: SaveId) -> Result<Vec<ReplicaId>> {
-        let quorum = self.quorum.clone();
         let folder = folder_of(key);
-        self.run(async move { quorum.confirm(folder, save).await }).await
+        self.run(async move |this| this.quorum.confirm(folder, save).await).await
     }
 
     /// Combines [`Self::put_save`] and [`Self::confirm`] in one round of requests.
     pub async fn complete(&self, key: &KeyConfig, save: SaveId, manifest: Bytes) -> Result<Vec<ReplicaId>> {
-        let quorum = self.quorum.clone();
         let folder = folder_of(key);
-        self.run(async move { quorum.complete(folder, save, manifest).await }).await
+        self.run(async move |this| this.quorum.complete(folder, save, manifest).await).await
     }
 
     /// As [`holdfast_files::KeyStore::fork`], by hard links. The returned save is complete on a majority.
@@ -145,7 +141,7 @@ impl BuiltInStore {
         let store = Store::of("", self.quorum.clone());
         let source = store.key(&from.namespace, &from.name);
         let target = store.key(&to.namespace, &to.name);
-        self.run(async move { Ok(target.fork(&source, save, new, is_checked).await?) }).await
+        self.run(async move |_| Ok(target.fork(&source, save, new, is_checked).await?)).await
     }
 
     /// Reads an object from any replica. An empty `range` asks only for the size.
@@ -155,41 +151,36 @@ impl BuiltInStore {
         name: String,
         range: Option<Range<u64>>,
     ) -> Result<Option<Found>> {
-        let quorum = self.quorum.clone();
-        self.run(async move { quorum.get(folder, name, range).await }).await
+        self.run(async move |this| this.quorum.get(folder, name, range).await).await
     }
 
     /// Lists a folder's sizes by name as JSON, so that the API's threads need not encode a long listing.
     pub async fn list(&self, folder: Folder) -> Result<Vec<u8>> {
-        let quorum = self.quorum.clone();
-        self.run(
-            async move { Ok(serde_json::to_vec(&quorum.list_adopted(folder).await?).unwrap_or_default()) },
-        )
+        self.run(async move |this| {
+            Ok(serde_json::to_vec(&this.quorum.list_adopted(folder).await?).unwrap_or_default())
+        })
         .await
     }
 
     /// Returns the store's owner, according to the claims on a majority of the replicas.
     pub async fn owner(&self) -> Result<Owner> {
-        let store = Store::of("", self.quorum.clone());
-        self.run(async move { Ok(store.owner().await?) }).await
+        self.run(async move |this| Ok(Store::of("", this.quorum).owner().await?)).await
     }
 
     /// Starts a scrub of every member's replica. [`Self::exact_status`] shows when they are done.
     pub async fn scrub_now(&self) -> Result<()> {
-        let survey = self.survey.clone();
-        self.run(async move { survey.scrub_now().await }).await
+        self.run(async move |this| this.survey.scrub_now().await).await
     }
 
     /// Polls all members, and counts a replica as complete only if it has every save applied here.
     pub async fn exact_status(&self) -> Result<FilesStatus> {
-        let survey = self.survey.clone();
-        self.run(async move { survey.exact_status().await }).await
+        self.run(async move |this| this.survey.exact_status().await).await
     }
 
     /// Polls all members, tolerating a few seconds of lag. Returns `None` unless the store is in use.
     pub async fn status(&self) -> Option<FilesStatus> {
-        let survey = Some(self.survey.clone()).filter(|survey| survey.is_in_use())?;
-        let reports = self.run(async move { survey.poll_reports().await }).await.ok()?;
+        self.survey.record().ok()??;
+        let reports = self.run(async move |this| this.survey.poll_reports().await).await.ok()?;
         self.survey.recent_status(Some(reports))
     }
 
@@ -210,13 +201,13 @@ impl BuiltInStore {
         progress: Arc<Mutex<String>>,
     ) -> Result<u64, TakeOverError> {
         let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
-        self.run(async move { take_over.run(accepts_loss).await }).await
+        self.run(async move |_| take_over.run(accepts_loss).await).await
     }
 
     /// Returns the findings of a dry run of [`Self::take_over`].
     pub async fn plan_take_over(&self, progress: Arc<Mutex<String>>) -> Result<TakeOverPlan, TakeOverError> {
         let take_over = TakeOver { quorum: self.quorum.clone(), survey: self.survey.clone(), progress };
-        self.run(async move { take_over.plan().await }).await
+        self.run(async move |_| take_over.plan().await).await
     }
 
     /// Returns this replica's metrics, or `None` if the controller has no directory.

@@ -60,7 +60,7 @@ impl Survey {
     }
 
     /// Returns the record of the replicas, if the built-in store is in use or is being filled with saves.
-    fn record(&self) -> Result<Option<ReplicasRecord>> {
+    pub fn record(&self) -> Result<Option<ReplicasRecord>> {
         let raft = &self.quorum.peers.raft;
         if raft.view().has_left_built_in_store()? {
             return Ok(None);
@@ -178,10 +178,6 @@ impl Survey {
         let surveyed = self.surveyed.lock();
         let wanted = if surveyed.required.len() == LAG_POLLS { surveyed.required[0].1 } else { 0 };
         Some(status(&record.voters, wanted, reports.as_ref().or(surveyed.reports.as_ref().map(|it| &it.1))?))
-    }
-
-    pub fn is_in_use(&self) -> bool {
-        matches!(self.record(), Ok(Some(_)))
     }
 
     /// Returns why promoting or removing `member`, which makes `next` the voters, must wait. Sends nothing.
