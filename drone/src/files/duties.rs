@@ -8,7 +8,7 @@ use super::keeper::FilesKeeper;
 use super::room::monitor_disk_space;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, blocking};
-use super::working_copies::{OtherStore, WorkingCopies, wall_ms};
+use super::working_copies::{OtherStore, WorkingCopies};
 use crate::disk::data_dir::DataDir;
 use holdfast_agent::Boot;
 use holdfast_agent::files::{Failure, Result, Tenant, WorkingCopy};
@@ -17,6 +17,7 @@ use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::files_record::FilesChange;
 use holdfast_api::files_socket::{FilesQuery, KEYS_PER_REPLY_MAX, KeyFiles};
 use holdfast_files::FilesError;
+use holdfast_types::time::WallTime;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -217,7 +218,7 @@ async fn collect(keeper: &FilesKeeper) -> Result<()> {
             keeper.health.usable()?;
             let store = keeper.store_of(key);
             // Use the earlier of drone and cluster time, so that one fast clock cannot expire saves.
-            let now_ms = wall_ms().min(log.wall_ms);
+            let now_ms = WallTime::now().wall_ms().min(log.wall_ms);
             let named = record.checkpoints.ids();
             let collection =
                 store.collect(anchor, &named, &log.cluster_id, log.epoch, now_ms, keeper.settings.keep_ms);

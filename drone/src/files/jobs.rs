@@ -8,7 +8,6 @@ use super::keeper::FilesKeeper;
 use super::rescue::rescue;
 use super::save_waiter::{NOT_RUNNING, SaveJob, SaveWaiter};
 use super::slot::KeySlot;
-use super::working_copies::wall_ms;
 use crate::backend_socket::SavesFiles;
 use futures::future::BoxFuture;
 use holdfast_agent::files::{CodeRetention, Failure, Logged, Result, Retry, Tenant};
@@ -18,6 +17,7 @@ use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind, Verdict};
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, Numbered};
 use holdfast_files::NewSave;
+use holdfast_types::time::WallTime;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +32,7 @@ const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 const SAVE_AFTER_START_MAX: Duration = Duration::from_secs(30);
 /// Pause between attempts at the save that follows an exec command.
 const COMMAND_SAVE_PAUSE: Duration = Duration::from_millis(200);
+const LOCK_EXPIRED: &str = "the lock on the key has expired; try again";
 
 impl FilesKeeper {
     /// Saves a backend again before it becomes ready, if it was saved during startup. That earlier save may
@@ -174,7 +175,7 @@ async fn history(
     head: Option<SaveId>,
 ) -> Result<Vec<Save>> {
     let Some(head) = head else { return Ok(Vec::new()) };
-    let now_ms = wall_ms().min(logged.log.wall_ms);
+    let now_ms = WallTime::now().wall_ms().min(logged.log.wall_ms);
     let mut saves = keeper
         .health
         .request(keeper.store_of(key).history(head, logged.record.head, now_ms, keeper.settings.keep_ms))
@@ -193,6 +194,15 @@ async fn history(
     Ok(saves)
 }
 
+/// Fails unless `token` holds the key and this cluster owns the store. Call it before writing a save, since
+/// even an uncommitted save would become the store's newest.
+async fn check_holder(keeper: &FilesKeeper, logged: &Logged, token: u64) -> Result<()> {
+    if logged.held_by != Some(token) {
+        return Err(Failure::Other(LOCK_EXPIRED.to_owned()));
+    }
+    keeper.health.check_owner(&Tenant::of(&logged.log), Duration::ZERO).await
+}
+
 async fn fork(
     keeper: &FilesKeeper,
     key: &KeyConfig,
@@ -201,10 +211,7 @@ async fn fork(
     save: SaveId,
 ) -> Result<Vec<Save>> {
     let logged = repeat(RETRY_TIMEOUT, || keeper.read_owned(key)).await?;
-    if logged.held_by != Some(token) {
-        return Err(Failure::Other("the lock on the key has expired; try again".to_owned()));
-    }
-    keeper.health.check_owner(&Tenant::of(&logged.log), Duration::ZERO).await?;
+    check_holder(keeper, &logged, token).await?;
     let generation = Generation { epoch: logged.log.epoch, token };
     let new = keeper.new_save(&keeper.slot(key), generation, SaveKind::Import, logged.record.head_id());
     let new = NewSave { logged_head: logged.record.head, ..new };
@@ -233,12 +240,7 @@ async fn replace(
     if let Some(save) = logged.record.head.filter(|head| head.id.generation == generation) {
         return Ok(save);
     }
-    // Check that `token` still holds the key, since even an uncommitted save would become the store's newest.
-    let is_fenced = || Failure::Other("the lock on the key has expired; try again".to_owned());
-    if logged.held_by != Some(token) {
-        return Err(is_fenced());
-    }
-    keeper.health.check_owner(&Tenant::of(&logged.log), Duration::ZERO).await?;
+    check_holder(keeper, &logged, token).await?;
     let parent = head_id(keeper, key, &logged).await?;
     if parent.is_none() && !logged.record.is_open {
         return Err(FilesFailure::NotFound("the key has no files".to_owned()).into());
@@ -269,7 +271,7 @@ async fn replace(
     match keeper.propose(key, generation.epoch, FilesChange::Replace { parent, save }).await?.log.verdict {
         Verdict::Done => Ok(save),
         Verdict::Changed | Verdict::Wait => Err(Failure::Changed),
-        Verdict::Fenced | Verdict::Unavailable => Err(is_fenced()),
+        Verdict::Fenced | Verdict::Unavailable => Err(Failure::Other(LOCK_EXPIRED.to_owned())),
     }
 }
 

@@ -3,12 +3,12 @@
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
 use super::health::{StoreClaim, StoreHealth};
-use super::link::{ControllerLink, FilesSession};
+use super::link::ControllerLink;
 use super::running_jobs::RunningJobs;
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
 use super::usage_watch::Room;
-use super::working_copies::{WorkingCopies, wall_ms};
+use super::working_copies::WorkingCopies;
 use crate::disk::data_dir::{BackendsDir, DataDir};
 use futures::future::{BoxFuture, Shared};
 use holdfast_agent::Boot;
@@ -18,7 +18,8 @@ use holdfast_api::files_record::{FilesChange, Generation, SaveId, SaveKind, Verd
 use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered};
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
-use holdfast_types::files::{CLUSTER_STORE, Code, SaveFormat};
+use holdfast_types::files::Code;
+use holdfast_types::time::WallTime;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -44,8 +45,6 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
-    /// The current session with a controller, if it accepts small saves inside commit messages.
-    pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
@@ -108,7 +107,6 @@ impl FilesKeeper {
             settings,
             boot,
             link: ControllerLink::default(),
-            small_save_session: Mutex::default(),
             slots: Mutex::default(),
             loaded: CancellationToken::new(),
             left_open: Mutex::default(),
@@ -150,13 +148,10 @@ impl FilesKeeper {
 
     pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
         self.link.set_session(Some(sender));
-        let takes_saves = self.settings.store.url() == CLUSTER_STORE;
-        *self.small_save_session.lock() = if takes_saves { self.link.session.borrow().clone() } else { None };
     }
 
     /// Fails all pending queries.
     pub fn end_session(&self) {
-        *self.small_save_session.lock() = None;
         self.link.set_session(None);
     }
 
@@ -219,21 +214,10 @@ impl FilesKeeper {
         parent: Option<SaveId>,
     ) -> NewSave {
         let mut copy = slot.working_copy.lock();
-        let now_ms = wall_ms();
+        let now_ms = WallTime::now().wall_ms();
         let id = copy.next_save_id(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);
-        let keep_ms = self.settings.keep_ms;
-        NewSave {
-            id,
-            kind,
-            parent,
-            donor,
-            logged_head: None,
-            reuses: true,
-            format: SaveFormat::V1,
-            now_ms,
-            keep_ms,
-        }
+        NewSave { donor, ..NewSave::new(id, kind, parent, now_ms, self.settings.keep_ms) }
     }
 
     /// Returns a line that describes the files that slow down a running key's saves, if there are any.

@@ -10,7 +10,7 @@ use super::working_copies::DATA;
 use futures::{StreamExt, stream};
 use holdfast_agent::files::{Failure, Result, WorkingCopy};
 use holdfast_api::files_socket::RESCUE_IN_PROGRESS;
-use holdfast_files::{FilesError, KeyStore, NewSave, Progress};
+use holdfast_files::{KeyStore, NewSave, Progress, unless_damaged};
 use holdfast_types::files::{Here, SaveId, SaveKind};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,18 +60,9 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
         return Ok(());
     }
     let id = slot.working_copy.lock().next_save_id(base.generation, Some(base), 0);
-    let new = NewSave {
-        id,
-        // Label the save as an import. `SaveKind::End` would claim that the backend wrote nothing after it.
-        kind: SaveKind::Import,
-        parent,
-        donor: None,
-        logged_head: None,
-        reuses: true,
-        format: logged.record.format,
-        now_ms: base.sequence,
-        keep_ms: keeper.settings.keep_ms,
-    };
+    // Label the save as an import. `SaveKind::End` would claim that the backend wrote nothing after it.
+    let new = NewSave::new(id, SaveKind::Import, parent, base.sequence, keeper.settings.keep_ms);
+    let new = NewSave { format: logged.record.format, ..new };
     let exclude = permit.on_disk(exclusions::read).await?;
     store.save(&slot.dir.join(DATA), &exclude, None, new, &Progress::default()).await?;
     info!(slot.key.namespace, key = slot.key.name, "uploaded its copy as {id}, since save {base} is lost");
@@ -86,10 +77,10 @@ async fn rescue_key(keeper: &FilesKeeper, slot: &Arc<KeySlot>) -> Result<()> {
 
 async fn newest_complete(store: &KeyStore) -> Result<Option<SaveId>> {
     for id in store.save_ids().await? {
-        match store.read_save(id).await {
-            Ok(save) if !store.without_incomplete(&[save]).await?.is_empty() => return Ok(Some(id)),
-            Ok(_) | Err(FilesError::Damaged(_)) => {}
-            Err(error) => return Err(error.into()),
+        if let Some(save) = unless_damaged(store.read_save(id).await)?
+            && !store.without_incomplete(&[save]).await?.is_empty()
+        {
+            return Ok(Some(id));
         }
     }
     Ok(None)

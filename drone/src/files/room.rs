@@ -2,12 +2,13 @@
 
 use super::keeper::FilesKeeper;
 use super::slot::{KeySlot, blocking};
-use super::usage_watch::{Room, UsageWatch};
+use super::usage_watch::UsageWatch;
 use super::working_copies::NOTE;
 use futures::StreamExt;
 use holdfast_agent::files::{DiskSpace, Failure, Result, RoundResult};
 use holdfast_api::files_record::Usage;
 use std::io;
+use std::mem::DropGuard;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -24,15 +25,6 @@ const MEASURES_MAX: usize = 8;
 /// Cooldown before a key that filled the disk may restart, unless space has been freed.
 const DISK_FULL_COOLDOWN: Duration = Duration::from_secs(20);
 const FILLS_DISK: &str = "the drone's disk is nearly full, and this key's directory was growing most";
-
-/// Reserves disk space for a download until it is dropped.
-pub(super) struct Reservation<'a>(&'a Room, Usage);
-
-impl Drop for Reservation<'_> {
-    fn drop(&mut self) {
-        self.0.promised.send_modify(|promised| *promised = promised.minus(self.1));
-    }
-}
 
 impl FilesKeeper {
     pub(super) async fn space(&self) -> io::Result<DiskSpace> {
@@ -75,8 +67,9 @@ impl FilesKeeper {
         .await
     }
 
-    /// Reserves room for a download, evicting caches as needed. If it cannot fit, fails without evicting.
-    pub(super) async fn reserve_room(&self, size: Usage) -> Result<Reservation<'_>> {
+    /// Reserves room for a download until the result is dropped, evicting caches as needed. If the download
+    /// cannot fit, fails without evicting.
+    pub(super) async fn reserve_room(&self, size: Usage) -> Result<impl Sized> {
         let mut changes = self.room.promised.subscribe();
         loop {
             let promised = *changes.borrow_and_update();
@@ -103,7 +96,9 @@ impl FilesKeeper {
                     still_fits
                 });
             if is_promised {
-                let promise = Reservation(&self.room, size);
+                let promise = DropGuard::new(&self.room.promised, move |all| {
+                    all.send_modify(|it| *it = it.minus(size))
+                });
                 if space.is_short(wanted) {
                     self.make_room(wanted).await?;
                 }

@@ -81,7 +81,7 @@ pub(super) struct KeySlot {
     /// Write-locked while the backend is paused for a save. Exec commands take a read lock to start, since
     /// the pause would miss a command started meanwhile.
     pub(super) stop_gate: Arc<RwLock<()>>,
-    copies: Arc<WorkingCopies>,
+    pub(super) copies: Arc<WorkingCopies>,
     permit: Arc<tokio::sync::Mutex<()>>,
     /// Held while moving the working copy or accessing its metadata, which the disk sync task also updates.
     writing: Mutex<()>,

@@ -11,6 +11,7 @@ use holdfast_agent::files::{FilesEffect, FilesEvent, Result};
 use holdfast_api::files_record::{FilesChange, Save, SaveId, Verdict};
 use holdfast_api::files_socket::{FilesQuery, SMALL_SAVE_BYTES_MAX, SmallSave};
 use holdfast_files::ObjectName;
+use holdfast_types::files::CLUSTER_STORE;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,9 +21,14 @@ const FAR_REPLY: Duration = Duration::from_millis(10);
 /// per round trip, so a separate upload is faster for larger saves.
 const FAR_BYTES_MAX: usize = 6 << 10;
 
+/// Returns the current session with a controller, if the store accepts small saves inside commit messages.
+fn small_save_session(keeper: &FilesKeeper) -> Option<Arc<FilesSession>> {
+    keeper.link.session.borrow().clone().filter(|_| keeper.settings.store.url() == CLUSTER_STORE)
+}
+
 /// Returns the size up to which a manifest is sent together with its commit.
 pub(super) fn small_save_bytes_max(keeper: &FilesKeeper) -> usize {
-    match &*keeper.small_save_session.lock() {
+    match small_save_session(keeper) {
         Some(session) if session.fastest_reply() < FAR_REPLY => SMALL_SAVE_BYTES_MAX,
         Some(_) => FAR_BYTES_MAX,
         None => 0,
@@ -39,9 +45,8 @@ pub(super) async fn commit_small_save(
 ) -> Result<FilesEvent> {
     let keeper = &worker.keeper;
     let slot = &worker.permit.slot;
-    let session: Option<Arc<FilesSession>> = keeper.small_save_session.lock().clone();
     let mut replied = Ok(());
-    if let Some(session) = session {
+    if let Some(session) = small_save_session(keeper) {
         let jobs = waiters.iter().filter_map(|waiter| waiter.job_in(&session)).collect();
         let small = SmallSave { key: slot.key.clone(), parent, save, manifest: manifest.clone(), jobs };
         match ask_in(&session, FilesQuery::Commit(Box::new(small))).await {

@@ -137,15 +137,13 @@ impl KeyWorker {
         if permit.slot.working_copy.lock().note.is_some() {
             return Ok(());
         }
-        let copies = Arc::clone(&keeper.copies);
-        let Some(opened) = permit.on_disk(move |slot| copies.opened_in_other_store(&slot.dir)).await? else {
+        let Some(opened) = permit.on_disk(|slot| slot.copies.opened_in_other_store(&slot.dir)).await? else {
             return Ok(());
         };
         let record = keeper.read(&permit.slot.key).await?.record;
         let has_moved = opened.epoch < record.generation.epoch && opened.token <= record.generation.token;
         if has_moved && record.is_open_at(&keeper.boot.data_id) {
-            let copies = Arc::clone(&keeper.copies);
-            permit.on_disk(move |slot| copies.adopt(&slot.key)).await?;
+            permit.on_disk(|slot| slot.copies.adopt(&slot.key)).await?;
         }
         Ok(())
     }
@@ -265,9 +263,8 @@ impl KeyWorker {
     async fn download(&self, head: Option<Save>, note: WorkingCopyMeta) -> Result<()> {
         let Self { keeper, permit } = self;
         let source = head.filter(|head| head.kind != SaveKind::Delete);
-        let copies = Arc::clone(&keeper.copies);
         let (incoming, note) =
-            permit.on_disk(move |slot| Ok((copies.begin(&slot.key, &note)?, note))).await?;
+            permit.on_disk(move |slot| Ok((slot.copies.begin(&slot.key, &note)?, note))).await?;
         if let Some(save) = source {
             let store = keeper.store_of(&permit.slot.key);
             let dir = incoming.dir.join(DATA);

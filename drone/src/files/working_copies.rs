@@ -17,6 +17,7 @@ use crate::random_id::random_id;
 use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
+use holdfast_types::time::WallTime;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -28,7 +29,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -64,6 +65,12 @@ pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<F
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
     Ok(file)
+}
+
+/// Reads which key and which store the working copy in `dir` belongs to.
+fn read_key(dir: &Path) -> io::Result<Option<(KeyConfig, String)>> {
+    let found = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
+    Ok(found.map(|it| (KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() }, it.store)))
 }
 
 pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
@@ -171,9 +178,8 @@ impl WorkingCopies {
         if !dir.try_exists()? {
             return Ok(None);
         }
-        let owner = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
-        let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
-        let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
+        let (key, store) = read_key(dir)?.unzip();
+        let is_foreign = store.is_some_and(|store| store != self.store);
         let note = read_note(dir)?;
         match (key.filter(|key| self.dir_of(key) == dir), note) {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
@@ -194,9 +200,7 @@ impl WorkingCopies {
 
     /// Returns the generation that opened the working copy in `dir`, if it is open and for another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
-        if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
-            .is_none_or(|owner| owner.store == self.store)
-        {
+        if read_key(dir)?.is_none_or(|(_, store)| store == self.store) {
             return Ok(None);
         }
         Ok(read_note(dir)?.and_then(|note| note.facts.opened))
@@ -245,7 +249,7 @@ impl WorkingCopies {
     }
 
     pub(super) fn set_aside(&self, dir: &Path, key: Option<&KeyConfig>, why: &str) -> io::Result<()> {
-        let name = format!("{}-{}", dir.file_name().unwrap_or_default().display(), wall_ms());
+        let name = format!("{}-{}", dir.file_name().unwrap_or_default().display(), WallTime::now().wall_ms());
         let path = self.place(UNSAVED)?.join(name);
         fs::rename(dir, &path)?;
         let (namespace, key) = key.map(|key| (key.namespace.as_str(), key.name.as_str())).unzip();
@@ -265,12 +269,12 @@ impl WorkingCopies {
     pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
-            if let Some(WorkingCopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
+            if let Some((key, store)) = read_key(&dir)?
                 && let Some(note) = read_note(&dir)?
                 && let Some(opened) = note.facts.opened
                 && store == self.store
             {
-                found.push((dir, KeyConfig { namespace, name, tag: String::new() }, opened));
+                found.push((dir, key, opened));
             }
         }
         Ok(found)
@@ -300,11 +304,6 @@ impl WorkingCopies {
         let free = Usage { bytes: bytes(disk.blocks_available()), files: disk.files_available() };
         Ok(DiskSpace::new(size, free, self.store == CLUSTER_STORE))
     }
-}
-
-/// Returns the Unix time in milliseconds. Unlike leases, the dates of saves follow clock corrections.
-pub(super) fn wall_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
 pub(super) fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
