@@ -15,10 +15,8 @@ use holdfast_state::files::{CopyReads, FileReads, RequiredSave};
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Save, SaveId, SaveKind};
-use holdfast_types::if_there;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -337,19 +335,12 @@ impl Collector {
         after: Option<SaveId>,
     ) -> Result<Vec<(ObjectName, Duration)>> {
         let path = folder_of(key).path();
-        let list = move |disk: &Disk| -> io::Result<_> {
-            let mut objects = Vec::new();
-            for entry in if_there(std::fs::read_dir(disk.root.join(path)))?.into_iter().flatten() {
-                let entry = entry?;
-                let object = entry.file_name().to_str().and_then(ObjectName::parse);
-                if let Some(object) = object.filter(|object| Some(object.save) > after) {
-                    objects.push((object, entry.metadata()?.modified()?.elapsed().unwrap_or_default()));
-                }
-            }
-            objects.sort_unstable();
-            Ok(objects)
+        let list = move |_: &ReplicaDirectory, disk: &Disk| {
+            let later = disk.objects(&path)?.into_iter().filter(|object| Some(object.save) > after);
+            let modified = |object| disk.root.join(format!("{path}/{object}")).symlink_metadata()?.modified();
+            later.map(|object| Ok((object, modified(object)?.elapsed().unwrap_or_default()))).collect()
         };
-        self.completer.own.on_disk(Bulk, |_, disk| list(disk)).await
+        self.completer.own.on_disk(Bulk, list).await
     }
 }
 

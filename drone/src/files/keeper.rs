@@ -3,7 +3,7 @@
 use super::checkouts::Checkouts;
 use super::code_pieces::PartialObjects;
 use super::health::{StoreClaim, StoreHealth};
-use super::link::{ControllerLink, FilesSession};
+use super::link::ControllerLink;
 use super::running_jobs::RunningJobs;
 use super::settings::FilesSettings;
 use super::slot::KeySlot;
@@ -19,7 +19,8 @@ use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, Numbered}
 use holdfast_api::time::WallTime;
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
-use holdfast_types::files::{CLUSTER_STORE, Code, SaveFormat};
+use holdfast_types::files::Code;
+use holdfast_types::time::WallTime;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -45,8 +46,6 @@ pub struct FilesKeeper {
     pub(super) settings: FilesSettings,
     pub(super) boot: Boot,
     pub(super) link: ControllerLink,
-    /// The current session with a controller, if it accepts small saves inside commit messages.
-    pub(super) small_save_session: Mutex<Option<Arc<FilesSession>>>,
     pub(super) health: StoreHealth,
     pub(super) copies: Arc<WorkingCopies>,
     pub(super) slots: Mutex<HashMap<KeyConfig, Arc<KeySlot>>>,
@@ -109,7 +108,6 @@ impl FilesKeeper {
             settings,
             boot,
             link: ControllerLink::default(),
-            small_save_session: Mutex::default(),
             slots: Mutex::default(),
             loaded: CancellationToken::new(),
             left_open: Mutex::default(),
@@ -151,13 +149,10 @@ impl FilesKeeper {
 
     pub fn begin_session(&self, sender: &mpsc::Sender<MessageFromDrone>) {
         self.link.set_session(Some(sender));
-        let takes_saves = self.settings.store.url() == CLUSTER_STORE;
-        *self.small_save_session.lock() = if takes_saves { self.link.session.borrow().clone() } else { None };
     }
 
     /// Fails all pending queries.
     pub fn end_session(&self) {
-        *self.small_save_session.lock() = None;
         self.link.set_session(None);
     }
 
@@ -223,18 +218,7 @@ impl FilesKeeper {
         let now_ms = WallTime::now().wall_ms();
         let id = copy.next_save_id(generation, parent, now_ms);
         let donor = copy.backlog.donor(parent);
-        let keep_ms = self.settings.keep_ms;
-        NewSave {
-            id,
-            kind,
-            parent,
-            donor,
-            logged_head: None,
-            reuses: true,
-            format: SaveFormat::V1,
-            now_ms,
-            keep_ms,
-        }
+        NewSave { donor, ..NewSave::new(id, kind, parent, now_ms, self.settings.keep_ms) }
     }
 
     /// Returns a line that describes the files that slow down a running key's saves, if there are any.

@@ -18,6 +18,7 @@ use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_api::time::WallTime;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
+use holdfast_types::time::WallTime;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -65,6 +66,12 @@ pub(super) fn overwrite_note(dir: &Path, note: &WorkingCopyMeta) -> io::Result<F
     let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
     file.write_all_at(&encode(note)?, 0)?;
     Ok(file)
+}
+
+/// Reads which key and which store the working copy in `dir` belongs to.
+fn read_key(dir: &Path) -> io::Result<Option<(KeyConfig, String)>> {
+    let found = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
+    Ok(found.map(|it| (KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() }, it.store)))
 }
 
 pub(super) fn read_note(dir: &Path) -> io::Result<Option<WorkingCopyMeta>> {
@@ -172,9 +179,8 @@ impl WorkingCopies {
         if !dir.try_exists()? {
             return Ok(None);
         }
-        let owner = read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
-        let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
-        let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
+        let (key, store) = read_key(dir)?.unzip();
+        let is_foreign = store.is_some_and(|store| store != self.store);
         let note = read_note(dir)?;
         match (key.filter(|key| self.dir_of(key) == dir), note) {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
@@ -195,9 +201,7 @@ impl WorkingCopies {
 
     /// Returns the generation that opened the working copy in `dir`, if it is open and for another store.
     pub(super) fn opened_in_other_store(&self, dir: &Path) -> io::Result<Option<Generation>> {
-        if read_json::<WorkingCopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?
-            .is_none_or(|owner| owner.store == self.store)
-        {
+        if read_key(dir)?.is_none_or(|(_, store)| store == self.store) {
             return Ok(None);
         }
         Ok(read_note(dir)?.and_then(|note| note.facts.opened))
@@ -266,12 +270,12 @@ impl WorkingCopies {
     pub(super) fn list_set_aside(&self) -> io::Result<Vec<(PathBuf, KeyConfig, Generation)>> {
         let mut found = Vec::new();
         for dir in entries(&self.place(UNSAVED)?)? {
-            if let Some(WorkingCopyKey { namespace, name, store }) = read_json(&dir.join(KEY), KEY_BYTES_MAX)?
+            if let Some((key, store)) = read_key(&dir)?
                 && let Some(note) = read_note(&dir)?
                 && let Some(opened) = note.facts.opened
                 && store == self.store
             {
-                found.push((dir, KeyConfig { namespace, name, tag: String::new() }, opened));
+                found.push((dir, key, opened));
             }
         }
         Ok(found)
