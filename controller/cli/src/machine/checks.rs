@@ -7,8 +7,8 @@ use super::layout::{
 };
 use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
-use super::settings_files::can_hold;
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
+use super::variables::can_hold;
 use crate::common::{CliError, Out, sibling_program};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};

@@ -1,7 +1,8 @@
 use super::checks::{drone_guarantees, verdict};
 use super::layout::{DRONE_ENV, Layout};
-use super::settings_files::{ISOLATE_VARIABLE, variables, with_variables};
+use super::settings_files::ISOLATE_VARIABLE;
 use super::shared::Applied;
+use super::variables::{variables, with_variables};
 use crate::common::CliError;
 use holdfast_api::FieldError;
 use holdfast_api::network::parse_range;

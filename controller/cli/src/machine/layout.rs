@@ -1,7 +1,7 @@
 //! The paths and permissions of a machine's files, and atomic writes to them.
 
 use super::args::DirArgs;
-use super::settings_files::variables;
+use super::variables::variables;
 use crate::common::local_files::persist;
 use crate::common::{CliError, every};
 use backon::Retryable;

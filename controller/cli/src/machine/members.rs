@@ -59,7 +59,8 @@ fn pending_writes(layout: &Layout, members: &[String]) -> Result<Vec<(&'static s
 mod tests {
     use super::*;
     use crate::machine::layout::{DRONE_ENV, PROXY_ENV};
-    use crate::machine::settings_files::{KEPT_CURRENT, variables};
+    use crate::machine::settings_files::KEPT_CURRENT;
+    use crate::machine::variables::variables;
     use std::path::Path;
 
     /// A machine as version 0.5 has set it up, whose proxy was then given a load balancer.

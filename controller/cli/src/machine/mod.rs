@@ -23,6 +23,7 @@ pub(crate) mod services;
 pub(crate) mod settings_files;
 pub(crate) mod shared;
 pub(crate) mod store;
+pub(crate) mod variables;
 
 use crate::common::CliError;
 use holdfast_api::{AccessToken, ControllerUrl};

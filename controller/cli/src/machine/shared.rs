@@ -5,8 +5,9 @@ use super::layout::{
     STORE_CA, delete,
 };
 use super::services::{self, Service, has_systemd};
-use super::settings_files::{variables, with_isolation, with_variables, without_variables};
+use super::settings_files::with_isolation;
 use super::store::{CREDENTIALS, merged};
+use super::variables::{variables, with_variables, without_variables};
 use crate::common::CliError;
 use holdfast_api::machines::{IsolationSettings, Joined, SETTINGS_LEVEL, SettingsVersion, SharedSettings};
 use holdfast_files::CA_VARIABLE;

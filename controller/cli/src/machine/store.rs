@@ -1,6 +1,6 @@
 //! Reads a machine's S3 settings from the environment, and tests them before anything relies on them.
 
-use super::settings_files::can_hold;
+use super::variables::can_hold;
 use crate::common::format::clean;
 use crate::common::progress;
 use holdfast_api::written::read_text;
@@ -113,7 +113,7 @@ pub(crate) fn merged(first: Option<&str>, second: Option<&str>) -> Option<String
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::settings_files::variables;
+    use crate::machine::variables::variables;
 
     #[test]
     fn a_machine_brings_its_own_endpoint_but_not_its_own_credentials() {

@@ -9,7 +9,7 @@ use crate::common::stores::open_external;
 use crate::common::{Cell, CliError, failed, progress, table};
 use crate::machine;
 use crate::machine::layout::{CA, DRONE_ENV};
-use crate::machine::settings_files::variables;
+use crate::machine::variables::variables;
 use holdfast_api::files::{FilesInfo, FilesState};
 use holdfast_api::files_backups::{BackupEvent, BackupReport};
 use holdfast_api::files_copies::TakeOverPlan;

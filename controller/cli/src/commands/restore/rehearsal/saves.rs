@@ -7,7 +7,7 @@ use crate::common::format::{clean, count};
 use crate::common::stores::or_damage;
 use crate::common::{CliError, progress};
 use crate::machine::layout::DRONE_ENV;
-use crate::machine::settings_files::variables;
+use crate::machine::variables::variables;
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::{Save, SaveKind};
