@@ -8,7 +8,7 @@ use super::layout::{
 use super::record::Machine;
 use super::services::output;
 use crate::common::local_files::{parent_dir, persist};
-use crate::common::{CliError, Out};
+use crate::common::{CliError, Out, failed, usage};
 use clap::Args;
 use holdfast_api::machine::MachineRole;
 use serde_json::json;
@@ -42,14 +42,12 @@ async fn tar(root: &str, archive: &Path, arguments: &[&str]) -> Result<String, S
 pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
     let layout = Layout::new(&args.place)?;
     if !Machine::read_existing(&layout)?.has(MachineRole::Controller) {
-        return Err(CliError::Failed(
-            "run this on a controller's machine: only those have the CAs".to_owned(),
-        ));
+        return Err(failed!("run this on a controller's machine: only those have the CAs"));
     }
     let file = args.file.display();
     // Refuse a device or symlink, which the final rename would replace instead of writing to it.
     if args.file == Path::new("-") || args.file.symlink_metadata().is_ok_and(|about| !about.is_file()) {
-        return Err(CliError::Usage(format!("{file} is not a regular file")));
+        return Err(usage!("{file} is not a regular file"));
     }
     let _lock = layout.lock_with_retry().await?;
     let failed = |error| CliError::io(format!("writing {file}"), error);
@@ -67,7 +65,7 @@ pub(crate) async fn save(args: &SaveArgs, out: &Out) -> Result<(), CliError> {
     arguments
         .extend(units.filter(|name| name.starts_with("holdfast-")).map(|name| format!("{UNITS_DIR}/{name}")));
     let packed = tar(&root, partial.path(), &Vec::from_iter(arguments.iter().map(String::as_str))).await;
-    packed.map_err(|why| CliError::Failed(format!("{file} was not written: {why}")))?;
+    packed.map_err(|why| failed!("{file} was not written: {why}"))?;
     persist(partial, &args.file).map_err(failed)?;
     let text = format!(
         "{file} has this machine's settings and the cluster's CAs. Keep it off the machines, and guard it like an \
@@ -85,13 +83,13 @@ pub(crate) async fn machine_in(layout: &Layout, archive: &Path) -> Result<Machin
         None => ("etc", "with --dir; pass the same --dir here"),
     };
     if record.is_err() && tar(&root, archive, &["-t", &format!("{elsewhere}/{RECORD}")]).await.is_ok() {
-        return Err(CliError::Failed(format!("{} was saved {hint}", archive.display())));
+        return Err(failed!("{} was saved {hint}", archive.display()));
     }
     // Discard the parser's message, which may quote a secret.
     let parse = |text: String| serde_json::from_str(&text).map_err(|_| format!("its {RECORD} is not valid"));
     record.and_then(parse).map_err(|why| {
         let archive = archive.display();
-        CliError::Failed(format!("{archive} is not an archive from `holdfast machines save-settings`: {why}"))
+        failed!("{archive} is not an archive from `holdfast machines save-settings`: {why}")
     })
 }
 
@@ -105,7 +103,7 @@ pub(crate) async fn unpack_elsewhere(
     machine_in(installed, archive).await?;
     let (_, settings) = paths(installed);
     let unpacked = tar(&dir.to_string_lossy(), archive, &["-x", "--no-same-owner", &settings]).await;
-    unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
+    unpacked.map_err(|why| failed!("{} cannot be unpacked: {why}", archive.display()))?;
     copy.settings = dir.join(settings);
     // Rewrite the absolute paths of the stores' CA files in these settings.
     for (file, ca) in [(BACKUP_ENV, BACKUP_CA), (DRONE_ENV, STORE_CA)] {
@@ -126,7 +124,7 @@ pub(crate) async fn unpack(layout: &Layout, archive: &Path, machine: &Machine) -
     let max_ttl = format!("--exclude={settings}/{MAX_TTL}");
     let unpacked =
         tar(&root, archive, &["-xp", "--backup=numbered", "--exclude=*.wants", &record, &max_ttl]).await;
-    unpacked.map_err(|why| CliError::Failed(format!("{} cannot be unpacked: {why}", archive.display())))?;
+    unpacked.map_err(|why| failed!("{} cannot be unpacked: {why}", archive.display()))?;
     File::open(&layout.settings)
         .and_then(|dir| Ok(nix::unistd::syncfs(&dir)?))
         .map_err(|error| CliError::io("syncing the settings", error))?;

@@ -9,7 +9,7 @@ use super::record::{Machine, Unfinished};
 use super::services::{self, Service, has_systemd};
 use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
 use super::variables::can_hold;
-use crate::common::{CliError, Out, sibling_program};
+use crate::common::{CliError, Out, failed, sibling_program, usage};
 use holdfast_api::limits::LABELS_MAX;
 use holdfast_api::machine::{MachineRole, check_machine_name};
 use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
@@ -34,7 +34,7 @@ pub(crate) fn verdict(problems: &[String]) -> Result<(), CliError> {
 
 pub(crate) fn failure(problems: &[String]) -> CliError {
     let list: String = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
-    CliError::Failed(format!("nothing was changed, because:{list}"))
+    failed!("nothing was changed, because:{list}")
 }
 
 pub(crate) fn refused(problem: impl Into<String>) -> CliError {
@@ -45,11 +45,11 @@ pub(crate) fn refused(problem: impl Into<String>) -> CliError {
 pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
     if let Some(machine) = Machine::read(layout)? {
         let Some(unfinished) = machine.unfinished.clone() else {
-            return Err(CliError::Failed(format!(
+            return Err(failed!(
                 "nothing was changed: this machine is already part of a cluster, as {}. `holdfast leave` takes it out, and \
                  `holdfast join-tokens create` lets others in",
                 machine.name
-            )));
+            ));
         };
         return Ok(Some((machine, unfinished)));
     }
@@ -66,20 +66,19 @@ pub(crate) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished
     if found.is_empty() {
         return Ok(None);
     }
-    Err(CliError::Failed(format!(
+    Err(failed!(
         "nothing was changed: this machine has an installation already. If it is not needed any more, stop its programs, and \
          move these away: {}",
         Vec::from_iter(found).join(" ")
-    )))
+    ))
 }
 
 /// Derives a machine name from the first label of the host name.
 pub(crate) fn default_name() -> Result<String, CliError> {
     let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let name = host.split('.').next().unwrap_or_default().replace('_', "-");
-    check_machine_name("name", &name).map_err(|error| {
-        CliError::Usage(format!("the host name {host:?} will not do ({error}); choose a --name"))
-    })?;
+    check_machine_name("name", &name)
+        .map_err(|error| usage!("the host name {host:?} will not do ({error}); choose a --name"))?;
     Ok(name)
 }
 
@@ -104,9 +103,9 @@ pub(crate) fn default_address() -> Result<IpAddr, CliError> {
     });
     match all.filter(is_usable).collect::<Vec<_>>()[..] {
         [only] => Ok(only),
-        ref several => Err(CliError::Usage(format!(
+        ref several => Err(usage!(
             "choose the --address at which other machines reach this one; it has no default route, and the addresses {several:?}"
-        ))),
+        )),
     }
 }
 

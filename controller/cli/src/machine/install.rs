@@ -11,7 +11,7 @@ use super::settings_files::{Entry, Plan};
 use super::shared::Applied;
 use crate::common::certificates::acme_requirements;
 use crate::common::format::{clean, count, shell_word};
-use crate::common::{CliError, Out, fields, progress};
+use crate::common::{CliError, Out, failed, fields, progress};
 use holdfast_api::certificates::AcmeStatus;
 use holdfast_api::machine::{MachineRole, roles_text};
 use holdfast_api::machines::PLACEHOLDER_DOMAIN;
@@ -84,10 +84,7 @@ pub(crate) async fn start(
             }
             state if Instant::now() >= until => {
                 let why = problem.unwrap_or_else(|| "`journalctl -u holdfast-drone` shows why".to_owned());
-                return Err(CliError::Failed(format!(
-                    "the drone is {}: {why}",
-                    state.unwrap_or("not registered")
-                )));
+                return Err(failed!("the drone is {}: {why}", state.unwrap_or("not registered")));
             }
             _ => sleep(POLL).await,
         }
@@ -105,9 +102,7 @@ pub(crate) async fn first_backup(layout: &Layout, out: &Out) {
 /// Adds advice on how to resume to an error that occurs after the command has made changes.
 pub(crate) fn unfinished(error: CliError) -> CliError {
     let problem = super::plain(error);
-    CliError::Failed(format!(
-        "{problem}\nRun the same command again to finish, or `holdfast leave --force` to give up."
-    ))
+    failed!("{problem}\nRun the same command again to finish, or `holdfast leave --force` to give up.")
 }
 
 /// Prints the result, then deletes the seed of the machine's tokens, without which no rerun can resume.

@@ -3,7 +3,7 @@
 use super::args::DirArgs;
 use super::variables::variables;
 use crate::common::local_files::persist;
-use crate::common::{CliError, every};
+use crate::common::{CliError, every, failed, usage};
 use backon::Retryable;
 use holdfast_api::time::WallTime;
 use holdfast_joining::Purpose;
@@ -104,13 +104,13 @@ impl Layout {
     pub(crate) fn new(place: &DirArgs) -> Result<Self, CliError> {
         let Some(dir) = &place.dir else {
             if !Uid::effective().is_root() {
-                return Err(CliError::Failed("run this command as root, or try it with --dir".to_owned()));
+                return Err(failed!("run this command as root, or try it with --dir"));
             }
             return Ok(Self { settings: SETTINGS_DIR.into(), data: DATA_DIR.into(), trial_dir: None });
         };
         let dir = std::path::absolute(dir).map_err(|error| CliError::io("finding --dir", error))?;
         if dir.to_str().is_none_or(|dir| dir.contains(|c: char| c == '\'' || c.is_control())) {
-            return Err(CliError::Usage("dir must be UTF-8 without quotes or control characters".to_owned()));
+            return Err(usage!("dir must be UTF-8 without quotes or control characters"));
         }
         Ok(Self { settings: dir.join("etc"), data: dir.join("lib"), trial_dir: Some(dir) })
     }
@@ -126,8 +126,8 @@ impl Layout {
         let dir = File::open(&self.settings).map_err(failed)?;
         match dir.try_lock() {
             Ok(()) => Ok(dir),
-            Err(TryLockError::WouldBlock) => Err(CliError::Failed(
-                "another holdfast init, join or leave is running on this machine, or a restore is, or its settings are being updated".to_owned(),
+            Err(TryLockError::WouldBlock) => Err(failed!(
+                "another holdfast init, join or leave is running on this machine, or a restore is, or its settings are being updated"
             )),
             Err(TryLockError::Error(error)) => Err(failed(error)),
         }

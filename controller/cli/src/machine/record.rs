@@ -1,7 +1,7 @@
 //! `machine.json`: this machine's identity in its cluster.
 
 use super::layout::{CA, CONTROLLERS, Layout, RECORD};
-use crate::common::CliError;
+use crate::common::{CliError, failed};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{API_PORT, JoinRequest, PEER_PORT};
 use holdfast_client::{Client, RequestOptions};
@@ -43,11 +43,7 @@ impl Machine {
     pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, CliError> {
         // Discard the parser's message, which may quote a secret.
         let damaged = |error: serde_json::Error| {
-            CliError::Failed(format!(
-                "{} is not valid at line {}",
-                layout.path(RECORD).display(),
-                error.line()
-            ))
+            failed!("{} is not valid at line {}", layout.path(RECORD).display(), error.line())
         };
         layout.read(RECORD)?.map(|text| serde_json::from_str(&text).map_err(damaged)).transpose()
     }
@@ -55,10 +51,10 @@ impl Machine {
     pub(crate) fn read_existing(layout: &Layout) -> Result<Self, CliError> {
         Self::read(layout)?.ok_or_else(|| {
             let record = layout.path(RECORD);
-            CliError::Failed(format!(
+            failed!(
                 "this machine has not run `holdfast init` or `holdfast join`: there is no {}. If they had a --dir, pass it here too",
                 record.display()
-            ))
+            )
         })
     }
 
@@ -111,10 +107,7 @@ pub(crate) fn known_controllers(layout: &Layout) -> Result<Vec<String>, CliError
     let urls: Vec<_> = text.split_whitespace().map(str::to_owned).collect();
     if urls.is_empty() {
         let file = layout.path(CONTROLLERS);
-        return Err(CliError::Failed(format!(
-            "{} must have a controller's URL on each line",
-            file.display()
-        )));
+        return Err(failed!("{} must have a controller's URL on each line", file.display()));
     }
     Ok(urls)
 }

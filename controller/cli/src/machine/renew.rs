@@ -5,8 +5,8 @@
 use super::layout::{AUTHORITY, CA, Layout, PROXY_CA, certificate};
 use super::record::Machine;
 use super::shared::Applied;
-use crate::common::CliError;
 use crate::common::format::duration;
+use crate::common::{CliError, failed};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::CertificateRequest;
 use holdfast_client::RequestOptions;
@@ -87,8 +87,7 @@ pub(crate) async fn certificates(
 
 /// Lists the reasons why a controller's machine could not issue its own certificates. Writes nothing.
 pub(crate) fn obstacles(layout: &Layout, machine: &Machine) -> Result<Vec<String>, CliError> {
-    let (public, _) =
-        PublicKey::generate().map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
+    let (public, _) = PublicKey::generate().map_err(|error| failed!("making a key failed: {error}"))?;
     let sign =
         |purpose| AuthorityDir::sign(&layout.path(AUTHORITY), purpose, &machine.address.to_string(), &public);
     let mut obstacles = Vec::from_iter(purposes(machine).filter_map(|purpose| sign(purpose).err()));
@@ -115,8 +114,7 @@ async fn renew(
     if !needs_renewal(layout, machine, purpose)? {
         return Ok(None);
     }
-    let (public, private) =
-        PublicKey::generate().map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
+    let (public, private) = PublicKey::generate().map_err(|error| failed!("making a key failed: {error}"))?;
     let chain = if machine.has(MachineRole::Controller) {
         AuthorityDir::sign(&layout.path(AUTHORITY), purpose, &machine.address.to_string(), &public)
             .map_err(CliError::Failed)?
@@ -126,9 +124,9 @@ async fn renew(
     };
     if let Some(why) = fault(layout, machine, purpose, &chain)? {
         let name = purpose.as_str();
-        return Err(CliError::Failed(format!(
+        return Err(failed!(
             "the old {name} certificate stays, since clients would refuse the new one: {why}"
-        )));
+        ));
     }
     // Check again, since the operator may have installed a certificate meanwhile.
     if !needs_renewal(layout, machine, purpose)? {

@@ -6,7 +6,7 @@ use super::layout::{
 };
 use super::record::Machine;
 use crate::common::format::{clean, shell_word};
-use crate::common::{CliError, sibling_program};
+use crate::common::{CliError, failed, sibling_program};
 use holdfast_api::machine::MachineRole;
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
@@ -155,7 +155,7 @@ pub(crate) async fn enable(service: Service) -> Result<(), CliError> {
     let Err(problem) = start.await else { return Ok(()) };
     let lines = (2 * LOG_LINES).to_string();
     let log = output("journalctl", &["--no-pager", "--output=cat", "--lines", &lines, "--unit", unit]).await;
-    Err(CliError::Failed(format!("{unit} did not start: {problem}\n{}", log.unwrap_or_default())))
+    Err(failed!("{unit} did not start: {problem}\n{}", log.unwrap_or_default()))
 }
 
 pub(crate) async fn is_active(service: Service) -> bool {
@@ -167,9 +167,9 @@ pub(crate) async fn replace(service: Service) -> Result<(), CliError> {
     let unit = service.unit();
     let verb = if service == Service::Drone { "reload" } else { "restart" };
     let replaced = output("systemctl", &[verb, unit]).await;
-    replaced.map(drop).map_err(|_| {
-        CliError::Failed(format!("`systemctl {verb} {unit}` has failed; `journalctl -u {unit}` shows why"))
-    })
+    replaced
+        .map(drop)
+        .map_err(|_| failed!("`systemctl {verb} {unit}` has failed; `journalctl -u {unit}` shows why"))
 }
 
 pub(crate) async fn back_up(layout: &Layout) -> Result<(), String> {
@@ -194,7 +194,7 @@ pub(crate) async fn disable(service: Service) -> Result<(), CliError> {
         Service::Controller | Service::Drone | Service::Renew => {}
     }
     let stopped = output("systemctl", &["disable", "--now", "--quiet", unit]).await;
-    stopped.map(drop).map_err(|problem| CliError::Failed(format!("{unit} did not stop: {problem}")))
+    stopped.map(drop).map_err(|problem| failed!("{unit} did not stop: {problem}"))
 }
 
 /// A controller that runs only while `init` forms the cluster on a machine without systemd.
@@ -223,7 +223,7 @@ impl TemporaryController {
         let _ = exited.and_then(|_| self.log.rewind()).and_then(|()| self.log.read_to_string(&mut log));
         let lines: Vec<_> = log.lines().map(clean).collect();
         let last_lines = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-        CliError::Failed(format!("the controller has exited:\n{last_lines}"))
+        failed!("the controller has exited:\n{last_lines}")
     }
 
     pub(crate) async fn stop(mut self) -> Result<(), CliError> {

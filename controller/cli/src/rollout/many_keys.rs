@@ -3,7 +3,7 @@
 use super::decisions::{TemplateKey, is_broken, key_id, should_roll_back};
 use super::{RETRY, Restarted, Restarter};
 use crate::common::format::{cause, count, first_few, named};
-use crate::common::{CliError, progress};
+use crate::common::{CliError, failed, progress};
 use holdfast_api::files::PinnedKey;
 use holdfast_api::http::BackendInfo;
 use holdfast_api::template_versions::RollbackRequest;
@@ -180,7 +180,7 @@ impl Restarter<'_> {
                  Run this command again to go on, or `holdfast templates rollback {name}` to go back."
             )
         };
-        CliError::Failed(format!("version {version} of {name} {}{output}\n{outcome}", setback.text))
+        failed!("version {version} of {name} {}{output}\n{outcome}", setback.text)
     }
 
     /// Rolls back from the version `broken`, and restarts its backends. Returns a summary for the operator.
