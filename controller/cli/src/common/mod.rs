@@ -24,4 +24,6 @@ pub(crate) use confirm::{ask_number, ask_value, confirm};
 pub(crate) use error::{CliError, MACHINE_CONFIG, failed, usage};
 pub(crate) use output::{Cell, Out, fields, table};
 pub(crate) use programs::sibling_program;
-pub(crate) use requests::{adjusted, every, if_found, if_readable, known_key, lock_request, wait_until};
+pub(crate) use requests::{
+    adjusted, every, find_leader, if_found, if_readable, known_key, leader_of, lock_request, wait_until,
+};

@@ -1,9 +1,10 @@
 //! Builds and retries requests, and handles their expected refusals.
 
-use super::error::CliError;
+use super::error::{CliError, failed};
 use backon::{Backoff, Retryable};
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{ClusterInfo, MemberInfo};
 use holdfast_api::key_settings::KnownKey;
 use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
@@ -51,6 +52,17 @@ pub(crate) async fn known_key(
         KeyFilter { namespace: Some(namespace.into()), prefix: Some(name.into()), page_rows: Some(1) };
     // Check only the first row, since an exact name sorts before all longer names with that prefix.
     Ok(pin!(client.list_all_keys(filter)).try_next().await?.filter(|known| known.name == name))
+}
+
+pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
+    info.members.iter().find(|member| Some(member.id) == info.leader)
+}
+
+/// Returns the leader's member id and URL.
+pub(crate) async fn find_leader(client: &Client) -> Result<(u64, String), CliError> {
+    let info = client.get_cluster().await?;
+    let leader = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.clone()?)));
+    leader.ok_or_else(|| failed!("no leader is known; try again in a few seconds"))
 }
 
 /// Maps `NotFound` to `None`.

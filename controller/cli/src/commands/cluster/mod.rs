@@ -4,7 +4,6 @@ mod status;
 mod transfer;
 mod waiting;
 
-pub(crate) use transfer::find_leader;
 pub(crate) use waiting::{retry_if_changing, retry_until_done};
 
 use crate::commands::dev::await_dev_cluster;

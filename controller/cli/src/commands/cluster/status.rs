@@ -3,7 +3,7 @@
 //! The controllers compute the verdict. This module adds only problems that are visible from the client.
 
 use crate::common::format::{clean, count, duration, or_dash, time, yes_no};
-use crate::common::{Cell, CliError, Out, adjusted, failed, fields, sharing, table, usage};
+use crate::common::{Cell, CliError, Out, adjusted, failed, fields, leader_of, sharing, table, usage};
 use futures::future::join_all;
 use holdfast_api::ControllerUrl;
 use holdfast_api::health::Finding;
@@ -287,10 +287,6 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
 /// after joining, or if it was killed just after `cluster init`.
 fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
     one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
-}
-
-pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
-    info.members.iter().find(|member| Some(member.id) == info.leader)
 }
 
 fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {

@@ -1,14 +1,6 @@
-use super::status::leader_of;
-use crate::common::{CliError, failed};
+use crate::common::{CliError, failed, find_leader};
 use holdfast_api::ControllerUrl;
 use holdfast_client::{Client, ClientError};
-
-/// Returns the leader's member id and URL.
-pub(crate) async fn find_leader(client: &Client) -> Result<(u64, String), CliError> {
-    let info = client.get_cluster().await?;
-    let leader = leader_of(&info).and_then(|leader| Some((leader.id, leader.url.clone()?)));
-    leader.ok_or_else(|| failed!("no leader is known; try again in a few seconds"))
-}
 
 /// Transfers leadership to member `to`, or to any other voter, and fails unless that member leads afterwards.
 /// Returns false if `to` was already the leader.

@@ -2,9 +2,8 @@
 
 use super::control::{ControlConnection, Killed, Victim, Welcome};
 use super::ready::{self, READY_POLL};
-use crate::commands::cluster::find_leader;
 use crate::common::format::{cause, duration, key};
-use crate::common::{CliError, Out, elapsed_ms, failed, if_found};
+use crate::common::{CliError, Out, elapsed_ms, failed, find_leader, if_found};
 use clap::Subcommand;
 use futures::TryStreamExt;
 use holdfast_api::ApiErrorKind::NotFound;
