@@ -4,6 +4,7 @@ use crate::access_tokens::create;
 use crate::common::{ADMIN, CLUSTER, Drone, Server, process, wait_until};
 use holdfast_keys::KeyReads;
 use holdfast_state::backends::BackendReads;
+use holdfast_types::KeyName;
 use serde_json::{Value, json};
 
 const PAST: &str = "2020-01-01T00:00:00Z";
@@ -72,7 +73,7 @@ impl AlarmController {
             let action = self.drone.next("Action").await;
             self.drone.send(&json!({"AckAction": {"action_id": action["action_id"]}})).await;
             let (id, spawn) = (action["backend_id"].as_str().unwrap(), &action["action"]["Spawn"]);
-            let held = self.server.store.local().view.key("", name).unwrap();
+            let held = self.server.store.local().view.key(KeyName { namespace: "", name }).unwrap();
             if let Some(held) = held.filter(|held| held.backend_id() == Some(id)) {
                 let mut options = spawn["executable"]["run_options"].clone();
                 options.as_object_mut().unwrap().remove("proxy_secret");

@@ -2,6 +2,7 @@
 
 use crate::common::{Drone, Server, process};
 use holdfast_keys::KeyReads;
+use holdfast_types::KeyName;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -50,7 +51,7 @@ async fn an_end_that_was_reported_just_before_the_close_frees_the_key() {
     drone.send(&json!({"BackendEvent": event})).await;
     drop(drone);
     crate::common::wait_until("the key is free", || {
-        server.store.local().view.key("", "k").unwrap().is_none()
+        server.store.local().view.key(KeyName { namespace: "", name: "k" }).unwrap().is_none()
     })
     .await;
     server.stop().await;

@@ -5,6 +5,7 @@ use crate::common::{ADMIN, Drone, Server, process};
 use crate::templates::TemplateController;
 use crate::watch::Watch;
 use holdfast_keys::KeyReads;
+use holdfast_types::KeyName;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -63,7 +64,16 @@ async fn a_repeated_acquisition_gets_its_own_lock_for_as_long_as_it_promises() {
     for header in ["idempotency-key", "x-holdfast-claim"] {
         let (body, headers) = (json!({"name": header, "holder": "cron"}), [(header, "a")]);
         let send = || server.request("POST", "/ctrl/key/acquire", &headers, Some(&body));
-        let expiry = || server.store.local().view.key("", header).unwrap().unwrap().expires_at_ms;
+        let expiry = || {
+            server
+                .store
+                .local()
+                .view
+                .key(KeyName { namespace: "", name: header })
+                .unwrap()
+                .unwrap()
+                .expires_at_ms
+        };
         let acquire = async || {
             let sent = Instant::now();
             let (status, held) = send().await;

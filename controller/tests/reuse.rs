@@ -4,6 +4,7 @@ use crate::common::{CLUSTER, Client, Drone, LOCAL_TIME_MS, Server, process, wait
 use crate::proxies::report;
 use holdfast_api::drone::CLOSE_NAME_TAKEN;
 use holdfast_keys::KeyReads;
+use holdfast_types::KeyName;
 use serde_json::{Value, json};
 
 const ADDRESS: &str = "10.0.0.1:20001";
@@ -61,7 +62,10 @@ async fn a_replacement_gets_the_name_once_the_keys_have_expired() {
     run(&server, &mut original, request("k", "dr-a"), ADDRESS).await;
     drop(original);
     assert_eq!(open_drone(&server, "", handshake("dr-a", "new")).await.closed().await, CLOSE_NAME_TAKEN);
-    wait_until("the key is free", || server.store.local().view.key("", "k").unwrap().is_none()).await;
+    wait_until("the key is free", || {
+        server.store.local().view.key(KeyName { namespace: "", name: "k" }).unwrap().is_none()
+    })
+    .await;
     Drone::connect_on(&server, "dr-a", "two", "new").await;
     server.stop().await;
 }

@@ -3,6 +3,7 @@
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
 use holdfast_keys::{KeyReads, Round};
+use holdfast_types::KeyName;
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -52,7 +53,9 @@ fn round(server: &Server) -> Round {
 }
 
 fn expiries(server: &Server) -> [u64; 3] {
-    KEYS.map(|name| server.store.local().view.key("", name).unwrap().unwrap().expires_at_ms)
+    KEYS.map(|name| {
+        server.store.local().view.key(KeyName { namespace: "", name }).unwrap().unwrap().expires_at_ms
+    })
 }
 
 #[tokio::test]

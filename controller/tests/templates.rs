@@ -5,6 +5,7 @@ use crate::common::openapi::{filled, operations, own_fields};
 use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, TOKENS, process, wait_until};
 use holdfast_api::AccessRole;
 use holdfast_keys::KeyReads;
+use holdfast_types::KeyName;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -58,7 +59,7 @@ impl TemplateController {
 
     /// Id and fencing token of the backend that holds `k`.
     pub fn holder(&self) -> Option<(String, u64)> {
-        let key = self.server.store.local().view.key("", "k").unwrap()?;
+        let key = self.server.store.local().view.key(KeyName { namespace: "", name: "k" }).unwrap()?;
         Some((key.backend_id()?.to_owned(), key.token))
     }
 

@@ -21,7 +21,7 @@ use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, 
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
+    AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, KeyName, SecretText,
 };
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -397,7 +397,7 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     );
     assert_eq!(view().template("t").unwrap(), Some(stored));
     assert_eq!(view().access_token("hash").unwrap().unwrap().templates, Some(vec!["t".into()]));
-    assert!(view().key_rules("", "not-kept").unwrap().is_suspended);
+    assert!(view().key_rules(KeyName { namespace: "", name: "not-kept" }).unwrap().is_suspended);
     let revocations = view().0.scan(Table::KeyRevocations, &[], None, 1).unwrap();
     assert!(revocations.is_empty(), "a row that the counts do not have");
     let early = propose(new.store(1), start("held", "ba-3")).await.outcome;
@@ -432,7 +432,9 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
     };
     take(old.store(1), drone_id, "s1", Command::Start(Box::new(start))).await;
     let names = ["free", "held", "waiting"];
-    let alarms = |store: &Store| names.map(|name| store.local().view.alarm("", name).unwrap().unwrap());
+    let alarms = |store: &Store| {
+        names.map(|name| store.local().view.alarm(KeyName { namespace: "", name }).unwrap().unwrap())
+    };
     let stored = alarms(old.store(1));
     let file = back_up_and_stop(&mut old).await;
 

@@ -10,7 +10,7 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{CHECKSUM_EVERY, ChecksumSplit, Table, row_keys};
-use holdfast_types::LeaseConfig;
+use holdfast_types::{KeyName, LeaseConfig};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -177,7 +177,7 @@ impl Cluster {
                     opened => break opened.unwrap(),
                 }
             };
-            let mut record = disk.view().key("", "held").unwrap().unwrap();
+            let mut record = disk.view().key(KeyName { namespace: "", name: "held" }).unwrap().unwrap();
             record.tag = tag.to_owned();
             disk.overwrite(Table::Keys, &row_keys::pair("", "held"), encode(&record)).unwrap();
         }
@@ -187,7 +187,7 @@ impl Cluster {
     }
 
     fn tag(&self, id: u64) -> String {
-        self.store(id).local().view.key("", "held").unwrap().unwrap().tag
+        self.store(id).local().view.key(KeyName { namespace: "", name: "held" }).unwrap().unwrap().tag
     }
 
     fn checksums(&self, id: u64) -> ChecksumStatus {

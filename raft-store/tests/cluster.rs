@@ -7,6 +7,7 @@ use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Holder, Outcome};
 use holdfast_state::log::{Command, Proposal};
+use holdfast_types::KeyName;
 use std::time::Duration;
 
 async fn start(snapshot_every: u64) -> Cluster {
@@ -61,7 +62,7 @@ async fn every_member_takes_proposals_and_all_replicas_agree() {
     // A linearizable read on any member sees what was acknowledged by any other.
     for store in cluster.stores.values() {
         let read = store.linearizable(DEADLINE).await.unwrap();
-        assert_eq!(read.view.key("", "k89").unwrap().unwrap().token, last_token);
+        assert_eq!(read.view.key(KeyName { namespace: "", name: "k89" }).unwrap().unwrap().token, last_token);
         assert!(read.now_ms > 1_700_000_000_000, "cluster time is anchored at the wall clock");
     }
     cluster.agree().await;
@@ -91,7 +92,7 @@ async fn a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     assert_eq!(renewed.outcome, Outcome::Batch(vec![all_renewed]));
     cluster.open(leader).await;
     let read = cluster.store(leader).linearizable(DEADLINE).await.unwrap();
-    assert_eq!(read.view.key("", "k").unwrap().unwrap().token, held.token);
+    assert_eq!(read.view.key(KeyName { namespace: "", name: "k" }).unwrap().unwrap().token, held.token);
     cluster.stop_all().await;
 }
 
@@ -181,7 +182,10 @@ async fn an_emptied_machine_is_added_again_and_catches_up_by_snapshot() {
     cluster.store(added).wait_applied(last, DEADLINE).await.unwrap();
     {
         let view = cluster.store(added).local().view;
-        assert_eq!(view.key("", "k0").unwrap().unwrap().backend_id(), Some("ba-k0"));
+        assert_eq!(
+            view.key(KeyName { namespace: "", name: "k0" }).unwrap().unwrap().backend_id(),
+            Some("ba-k0")
+        );
         assert_eq!(view.progress().unwrap().keys_held, 400);
     }
     assert!(cluster.store(added).status().snapshot > 0, "it came by a snapshot");
@@ -263,7 +267,7 @@ async fn a_lost_disk_elects_no_one_who_lacks_what_it_acknowledged() {
     cluster.open(leader).await;
     for store in cluster.stores.values() {
         let read = store.linearizable(DEADLINE).await.unwrap();
-        assert_eq!(read.view.key("", "k").unwrap().unwrap().token, held.token);
+        assert_eq!(read.view.key(KeyName { namespace: "", name: "k" }).unwrap().unwrap().token, held.token);
     }
     waiting.close().await;
     replace(&mut cluster, wiped).await;

@@ -5,6 +5,7 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, wait_until};
 use holdfast_tests::power::clean_tmpfs_dir;
+use holdfast_types::KeyName;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +31,11 @@ fn outcome(what: &str, dir: &Path, held: &BTreeMap<String, u64>) -> Result<(), S
     replica.scrub().map_err(|error| error.to_string())?;
     for (key, token) in held {
         let in_log = || replica.acquisition(*token).unwrap().is_some_and(|(_, found)| found.name == *key);
-        let in_state = replica.view().key("", key).unwrap().is_some_and(|found| found.token == *token);
+        let in_state = replica
+            .view()
+            .key(KeyName { namespace: "", name: key })
+            .unwrap()
+            .is_some_and(|found| found.token == *token);
         assert!(
             in_state || in_log(),
             "{what}: {key} of token {token} is lost without a word: {:?}",

@@ -318,7 +318,7 @@ impl Collector {
         let raft = &self.completer.raft;
         let _collecting = self.completer.begin_collection(key, None, BARRIER_TIMEOUT).await?;
         let applied = raft.applied();
-        let is_held = raft.view().key(&key.namespace, &key.name)?.is_some();
+        let is_held = raft.view().key(key.as_name())?.is_some();
         let record = raft.view().files(key)?.unwrap_or_default();
         let has_writer = record.is_open || record.checkpoints.paused_by(raft.cluster_time_ms()).is_some();
         let mut objects = self.objects_after(key, self.required(key)?.save.map(|save| save.id)).await?;

@@ -232,7 +232,7 @@ impl TakeOver {
             let records =
                 self.quorum.peers.raft.view().files_from(&start, None, SCAN_ROWS).map_err(failed)?;
             let Some((last, _)) = records.last() else { return Ok(newest) };
-            start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
+            start = row_keys::after(row_keys::key(last.as_name()));
             for (key, _) in records.into_iter().filter(|(_, record)| record.store == CLUSTER_STORE) {
                 newest.entry(key).or_insert(None);
             }

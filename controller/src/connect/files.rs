@@ -28,7 +28,7 @@ pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<()
             failure = &mut interrupted => return Err(failure),
         }
         let drones = app.drone_list().await?;
-        if app.store.local().view.key(&plan.key.namespace, &plan.key.name)?.is_some()
+        if app.store.local().view.key(plan.key.as_name())?.is_some()
             || !matches!(plan.place(app, &drones, None)?, Err(Shortage::Files { is_brief: true, .. }))
         {
             break;

@@ -45,7 +45,7 @@ pub(super) async fn read_unless_free(
     let is_free = plan.spawn.is_some()
         // If the batch's shared read has begun, joining it costs less than looking the key up twice.
         && !shared.is_some_and(SharedRead::has_begun)
-        && !local.view.has_key_row(&plan.key.namespace, &plan.key.name)?
+        && !local.view.has_key_row(plan.key.as_name())?
         // If the key is backing off after failed starts, only read, so that retries add no log entries.
         && local.view.backoff_refusal(&plan.key, local.now_ms)?.is_none();
     if is_free { Ok(None) } else { read(app, shared).await.map(Some) }

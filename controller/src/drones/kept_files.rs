@@ -76,13 +76,11 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
                 *cursor = entry;
                 break;
             }
-            let Some((_, (namespace, name))) = row_keys::split_due_start(&entry) else { continue };
-            let key =
-                KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
-            if self.may_start(&key, |_| true)?
-                && let Some(keep) = self.view.key_rules(namespace, name)?.keep
+            let Some((_, key)) = row_keys::split_due_start(&entry) else { continue };
+            if self.may_start(&key.with_tag(""), |_| true)?
+                && let Some(keep) = self.view.key_rules(key)?.keep
             {
-                found.push(KeyConfig { tag: keep.tag, ..key });
+                found.push(key.with_tag(keep.tag));
             }
         }
         Ok(found)

@@ -17,6 +17,7 @@ use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_raft_store::Store;
 use holdfast_state::backends::{DroneReads, DroneRecord};
+use holdfast_types::KeyName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -244,7 +245,7 @@ pub fn serve(
             } else if let Ok(CountWaiters { waiters_of: (namespace, name) }) =
                 serde_json::from_slice(&message)
             {
-                serde_json::to_vec(&turns.count(&namespace, &name))
+                serde_json::to_vec(&turns.count(KeyName { namespace: &namespace, name: &name }))
             } else if message == failed_visits::REQUEST {
                 serde_json::to_vec(&*visits.lock())
             } else {

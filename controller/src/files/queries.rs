@@ -149,7 +149,7 @@ impl QueryingDrone {
         let Some(store) = store.filter(|store| store.epoch == epoch) else {
             return Ok(Some((Verdict::Changed, record)));
         };
-        let holder = view.key(&key.namespace, &key.name).map_err(failed)?.map(|held| held.holder);
+        let holder = view.key(key.as_name()).map_err(failed)?.map(|held| held.holder);
         let sender = Sender {
             data_id: &self.data_id,
             holds_key: matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == self.drone_id),

@@ -199,7 +199,7 @@ pub fn unsaved_on<R: ReadState>(
     for (_, key) in
         view.unsaved_files(Some(data_id), COUNTED_MAX.saturating_add(drone.backend_count as usize))?
     {
-        let holder = view.key(&key.namespace, &key.name)?.map(|held| held.holder);
+        let holder = view.key(key.as_name())?.map(|held| held.holder);
         if !matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == id)
             && let Some(record) = view.files(&key)?.filter(|record| record.is_open_at(data_id))
         {

@@ -13,7 +13,7 @@ const KEEP_OUTDATED_FOR: Duration = Duration::from_secs(30);
 /// Maximum keys tracked per template. More would not change the health verdict.
 const KEYS_MAX: usize = 256;
 
-pub type KeyName = (String, String);
+pub type OwnedKey = (String, String);
 
 #[derive(Debug)]
 struct LastVisit {
@@ -23,7 +23,7 @@ struct LastVisit {
 
 /// The last visit to each key, by template name, which is empty for keys without a template.
 #[derive(Debug, Default)]
-pub struct VisitedKeys(BTreeMap<String, BTreeMap<KeyName, LastVisit>>);
+pub struct VisitedKeys(BTreeMap<String, BTreeMap<OwnedKey, LastVisit>>);
 
 impl VisitedKeys {
     pub fn add(&mut self, backend: &BackendRecord, at: Instant) {
@@ -35,7 +35,7 @@ impl VisitedKeys {
     }
 
     /// Forgets old visits, and counts the remaining keys of each template.
-    pub fn count(&mut self, unserved: &BTreeSet<KeyName>, now: Instant) -> BTreeMap<String, TemplateVisits> {
+    pub fn count(&mut self, unserved: &BTreeSet<OwnedKey>, now: Instant) -> BTreeMap<String, TemplateVisits> {
         self.0.retain(|_, keys| {
             let newest = keys.values().filter_map(|visit| visit.version).max();
             keys.retain(|_, visit| {

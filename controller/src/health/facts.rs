@@ -179,14 +179,14 @@ impl Fleet {
         let mut page = view.keys_with_rules(&[], SCAN_ROWS)?;
         let mut checked = 0;
         let has_due_alarms = view.alarm_counts()?.rung > 0;
-        while let Some(after) = page.last().map(|(key, _)| row_keys::pair(&key.namespace, &key.name)) {
+        while let Some(after) = page.last().map(|(key, _)| row_keys::key(key.as_name())) {
             if checked >= CHECKED_KEYS_MAX {
                 fleet.has_unchecked_keys = true;
                 break;
             }
             checked += page.len() as u64;
             for (key, rules) in page {
-                if has_due_alarms && let Some(alarm) = view.alarm(&key.namespace, &key.name)? {
+                if has_due_alarms && let Some(alarm) = view.alarm(key.as_name())? {
                     let late_ms = wall_ms.saturating_sub(alarm.at_ms);
                     if alarm.rung_index.is_some() && late_ms > ALARM_DUE_MS_MAX {
                         let state = if rules.is_suspended { ", suspended" } else { "" };
@@ -226,7 +226,7 @@ impl Fleet {
                 continue;
             }
             for key in keys.iter().filter(|key| current.template.serves(&key.namespace)) {
-                let rules = view.key_rules(&key.namespace, &key.name)?;
+                let rules = view.key_rules(key.as_name())?;
                 let may_start = !rules.is_suspended && rules.keep.is_none_or(|keep| keep.template == name);
                 if may_start && view.pin_of(key)?.is_none() {
                     self.outdated

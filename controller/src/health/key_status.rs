@@ -72,7 +72,7 @@ fn why_free<R: ReadState>(
     now_ms: u64,
     key: &KeyConfig,
 ) -> Result<String, StateError> {
-    let rules = view.key_rules(&key.namespace, &key.name)?;
+    let rules = view.key_rules(key.as_name())?;
     if rules.is_suspended {
         return Ok("suspended until `holdfast keys allow-renewal`".to_owned());
     }
@@ -119,7 +119,7 @@ fn why_free<R: ReadState>(
             }
         }
     };
-    if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?
+    if let Some(alarm) = view.unsaved_alarm(key.as_name())?
         && !is_kept
     {
         let waited_s = now_ms.saturating_sub(alarm.since_ms) / 1000;
@@ -144,7 +144,7 @@ fn why_free<R: ReadState>(
             "not started, because its template does not serve its namespace".to_owned()
         }
         _ if is_kept => "free, and due to be started".to_owned(),
-        _ => match view.alarm(&key.namespace, &key.name)? {
+        _ => match view.alarm(key.as_name())? {
             Some(alarm) => format!("free until its alarm at {}, or a request", rfc3339(alarm.at_ms)),
             None => "free until a request asks for it".to_owned(),
         },

@@ -8,6 +8,7 @@ use holdfast_api::files_record::FilesRecord;
 use holdfast_keys::{KeyReads, NamedKey};
 use holdfast_state::files::FileReads;
 use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::KeyName;
 
 /// Maximum table scans for one page of a prefix search. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;
@@ -60,7 +61,7 @@ pub fn keys_after<R: ReadState>(
     limit: usize,
 ) -> Result<Page<NamedKey>, StateError> {
     let from = cursor.map(|(namespace, name)| (namespace.as_str(), skip(name, prefix)));
-    view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| (*namespace, name.as_str())), limit)
+    view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| KeyName { namespace, name }), limit)
 }
 
 /// Returns a page of keys across namespaces, and its log index. `read` wraps [`keys_after`].

@@ -2,6 +2,7 @@
 
 use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd, Renewal};
+use holdfast_types::KeyName;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum FeedEvent {
@@ -10,10 +11,10 @@ pub enum FeedEvent {
 }
 
 impl FeedEvent {
-    pub fn key(&self) -> (&str, &str) {
+    pub fn key(&self) -> KeyName<'_> {
         match self {
             Self::Key(KeyEvent { namespace, name, .. })
-            | Self::Files(FilesResumed { namespace, name, .. }) => (namespace, name),
+            | Self::Files(FilesResumed { namespace, name, .. }) => KeyName { namespace, name },
         }
     }
 

@@ -5,6 +5,7 @@
 
 use super::events::FeedEvent;
 use holdfast_api::watch::KeyPosition;
+use holdfast_types::KeyName;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub struct KeyFilter {
 
 impl KeyFilter {
     pub fn matches(&self, event: &FeedEvent) -> bool {
-        let (namespace, name) = event.key();
+        let KeyName { namespace, name } = event.key();
         self.namespace.as_ref().is_none_or(|own| own == namespace) && name.starts_with(&self.prefix)
     }
 }
@@ -84,7 +85,7 @@ impl Fanout {
         let start = ring.end();
         let mut saved = 0;
         for (number, event) in (start..).zip(events) {
-            let (namespace, name) = event.key();
+            let KeyName { namespace, name } = event.key();
             for namespace in [None, Some(namespace.to_owned())] {
                 let cursors = ring.cursors.get_mut(&namespace).into_iter().flat_map(HashMap::values_mut);
                 for cursor in cursors.filter(|cursor| name.starts_with(&cursor.prefix)) {

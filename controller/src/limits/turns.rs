@@ -6,6 +6,7 @@
 use holdfast_api::KeyConfig;
 use holdfast_raft_store::NextClaim;
 use holdfast_state::log::Command;
+use holdfast_types::KeyName;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -56,8 +57,8 @@ pub struct CountWaiters {
 }
 
 impl<C> Turns<C> {
-    pub fn count(&self, namespace: &str, name: &str) -> u64 {
-        self.with_queue(namespace, name, |queue| Some(queue.len() as u64)).unwrap_or(0)
+    pub fn count(&self, key: KeyName) -> u64 {
+        self.with_queue(key, |queue| Some(queue.len() as u64)).unwrap_or(0)
     }
 
     /// Queues a program whose wait began at `began`, on any clock that all waiters share.
@@ -76,20 +77,19 @@ impl<C> Turns<C> {
     /// the release may free nothing.
     pub fn next_claim(&self, command: &Command) -> Option<C> {
         let (Command::Unlock(held) | Command::GiveBackLock(held)) = command else { return None };
-        self.with_queue(&held.namespace, &held.name, |queue| queue.values_mut().next()?.claim.take())
+        self.with_queue(held.as_name(), |queue| queue.values_mut().next()?.claim.take())
     }
 
     fn with_queue<T>(
         &self,
-        namespace: &str,
-        name: &str,
+        key: KeyName,
         then: impl FnOnce(&mut BTreeMap<Rank, Waiter<C>>) -> Option<T>,
     ) -> Option<T> {
         let mut queues = self.0.lock();
         if queues.by_key.is_empty() {
             return None;
         }
-        then(queues.by_key.get_mut(&(namespace.to_owned(), name.to_owned()))?)
+        then(queues.by_key.get_mut(&(key.namespace.to_owned(), key.name.to_owned()))?)
     }
 }
 

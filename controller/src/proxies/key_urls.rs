@@ -250,8 +250,7 @@ fn decide<R: ReadState>(
         Err(refusal) => return nowhere(reason(&refusal)),
     };
     let Template { cluster, key_domain, allowed_origins, .. } = template;
-    let is_keys =
-        |host: HostRecord| host.key.namespace == token.key.namespace && host.key.name == token.key.name;
+    let is_keys = |host: HostRecord| host.key.as_name() == token.key.as_name();
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
@@ -345,7 +344,7 @@ fn is_held_in_cluster<R: ReadState>(
     key: &KeyConfig,
     proxy: &AskingProxy,
 ) -> Result<bool, StateError> {
-    let held = view.key(&key.namespace, &key.name)?;
+    let held = view.key(key.as_name())?;
     let backend = held.as_ref().and_then(|held| held.backend_id()).map_or(Ok(None), |id| view.backend(id))?;
     Ok(backend.is_some_and(|backend| proxy.serves(&backend.cluster)))
 }

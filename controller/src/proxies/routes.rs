@@ -86,7 +86,7 @@ fn look<R: ReadState>(
         return Ok(Route::Nowhere(NoRoute::WrongHost));
     }
     // A backend without its key has ended, even if that is not reported yet. Its address may be reused.
-    let key = view.key(&backend.key.namespace, &backend.key.name)?;
+    let key = view.key(backend.key.as_name())?;
     let holds_key = key.is_some_and(|key| key.token == backend.token && key.expires_at_ms > now_ms);
     // An idle termination can be cancelled, so it does not count as ending yet.
     let is_ending =

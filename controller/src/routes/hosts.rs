@@ -145,10 +145,10 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let KeyHost { host, name, namespace, tag, template, public, .. } = write.json()?;
     let host = normalised(&host)?;
-    check_start_fields(&name, &namespace, &tag, &template)?;
-    caller.check_namespace(&namespace)?;
-    caller.check_start(&app, &template).await?;
     let key = KeyConfig { name, namespace, tag };
+    check_start_fields(&key, &template)?;
+    caller.check_namespace(&key.namespace)?;
+    caller.check_start(&app, &template).await?;
     let view = app.read(Consistency::Linearizable).await?.view;
     check_key_access(&view, &caller, &key)?;
     let stored = view.template_in(&key.namespace, &template)?;
@@ -156,9 +156,7 @@ async fn add(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     check_may_change(&caller, &template, Some(&stored))?;
     check_files_owner(&view, &key, &template)?;
     // Also check the host's current template, so that a caller cannot replace one that it may not change.
-    if let Some(known) =
-        view.host(&host)?.filter(|it| it.key.namespace == key.namespace && it.key.name == key.name)
-    {
+    if let Some(known) = view.host(&host)?.filter(|it| it.key.as_name() == key.as_name()) {
         let of_known = view.template(&known.template)?.map(|record| record.template);
         check_may_change(&caller, &known.template, of_known.as_ref())?;
     }

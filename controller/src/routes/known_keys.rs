@@ -11,7 +11,7 @@ use crate::http::prefix_search::row_range;
 use crate::http::responses::scan;
 use crate::key_feed::KeyFilter;
 use crate::routes::files::jobs::{delete_files, run_detached};
-use crate::routes::keys::{filter_in_query, key_of};
+use crate::routes::keys::{filter_in_query, key_in_body};
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
@@ -55,21 +55,20 @@ pub fn routes() -> Vec<Route> {
 
 /// Describes a held or sleeping key. Returns `None` if nothing is stored for it except deleted files.
 fn describe(point: &ReadPoint, key: &KeyConfig) -> Result<Option<KnownKey>, StateError> {
-    let KeyConfig { namespace, name, .. } = key;
     let view = &point.view;
-    let rules = view.key_rules(namespace, name)?;
-    let settings = view.key_settings(namespace, name)?;
+    let rules = view.key_rules(key.as_name())?;
+    let settings = view.key_settings(key.as_name())?;
     let files = view.files(key)?.filter(|files| !files.is_deleted());
-    let bare = KnownKey { name: name.clone(), namespace: namespace.clone(), ..KnownKey::default() };
+    let bare = KnownKey { name: key.name.clone(), namespace: key.namespace.clone(), ..KnownKey::default() };
     let known = KnownKey {
-        holder: view.key(namespace, name)?.map(|held| match held.holder {
+        holder: view.key(key.as_name())?.map(|held| match held.holder {
             KeyHolder::Backend { id, .. } => id,
             KeyHolder::Program { name, .. } => name,
         }),
         kept: rules.operators_keep().map(|keep| keep.template.clone()),
         suspended: rules.is_suspended,
         bytes: files.map(|files| files.head.map_or(0, |head| head.bytes)),
-        alarm: shown_alarm(view, namespace, name)?,
+        alarm: shown_alarm(view, key.as_name())?,
         hosts: settings.hosts.into_iter().collect(),
         env: settings.env.into_keys().collect(),
         ..bare.clone()
@@ -113,8 +112,7 @@ async fn propose_step(app: &App, key: &KeyConfig, is_last: bool) -> Result<(), F
 }
 
 async fn delete(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
-    let KeyName { name, namespace } = write.json()?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_in_body(&write)?;
     let updated = describe(&app.read(Consistency::Linearizable).await?, &key)?.is_some();
     // Finish even if the client disconnects, since a half-done deletion leaves the key suspended.
     run_detached(&app, delete_in_steps(app.clone(), key)).await?;
@@ -133,7 +131,7 @@ async fn finish_deletion(app: &App, key: &KeyConfig) -> Result<(), Failure> {
     let is_held = holder(&point, key)?.is_some_and(|holder| !is_files_lock(&holder));
     let has_files = point.view.files(key)?.is_some_and(|files| !files.is_deleted());
     // If a concurrent deletion has finished and resumed the key, any files belong to a new key of this name.
-    let is_suspended = point.view.key_rules(&key.namespace, &key.name)?.is_suspended;
+    let is_suspended = point.view.key_rules(key.as_name())?.is_suspended;
     if is_held || (has_files && !is_suspended) {
         let message = "the key's backend has not ended yet, or the key was started or resumed meanwhile; \
                        repeat the deletion to finish it";

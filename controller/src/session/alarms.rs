@@ -117,7 +117,7 @@ impl Claimant {
     ) -> Result<(KeyConfig, Option<AlarmRecord>), AlarmFailure> {
         let holder = view.holding_backend(self.drone_id, &self.backend, self.token, *now_ms);
         let holder = holder.map_err(failed)?.ok_or(AlarmFailure::NotHolder)?;
-        let alarm = view.alarm(&holder.key.namespace, &holder.key.name).map_err(failed)?;
+        let alarm = view.alarm(holder.key.as_name()).map_err(failed)?;
         let alarm = alarm.filter(|alarm| holder.template_name() == Some(&alarm.template));
         Ok((holder.key, alarm))
     }

@@ -45,7 +45,7 @@ fn visitor_origins<R: ReadState>(
     let key = &backend.key;
     let mut hosts = Vec::new();
     if let Some(from) = &backend.template {
-        hosts.extend(view.key_settings(&key.namespace, &key.name)?.hosts);
+        hosts.extend(view.key_settings(key.as_name())?.hosts);
         let template = match view.template_version(&from.name, from.version)? {
             Some(stored) => Some(stored.template),
             None => view.template(&from.name)?.map(|current| current.template),

@@ -9,6 +9,7 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyName;
 
 /// Maximum skew between a follower's and the leader's wall clocks. The leader's is known only to within 1 s.
 const SKEW_MS_MAX: u64 = 2_000;
@@ -19,15 +20,11 @@ pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
 }
 
 /// Returns the key's alarm for display, or else its ended alarm that still waits for a save.
-pub fn shown_alarm<R: ReadState>(
-    view: &View<R>,
-    namespace: &str,
-    name: &str,
-) -> Result<Option<AlarmInfo>, StateError> {
-    if let Some(alarm) = view.alarm(namespace, name)? {
+pub fn shown_alarm<R: ReadState>(view: &View<R>, key: KeyName) -> Result<Option<AlarmInfo>, StateError> {
+    if let Some(alarm) = view.alarm(key)? {
         return Ok(Some(describe(alarm)));
     }
-    Ok(view.unsaved_alarm(namespace, name)?.map(|alarm| AlarmInfo {
+    Ok(view.unsaved_alarm(key)?.map(|alarm| AlarmInfo {
         at: rfc3339(alarm.at_ms),
         due: false,
         template: alarm.template,

@@ -137,7 +137,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         need.needs_isolation = launch.needs_isolation();
         need.code_store = view.code_store(launch)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
-        let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
+        let is_kept = view.key_rules(key.as_name())?.operators_keep().is_some();
         let wanted =
             WantedStart { key, cluster, pool, labels, launch, own_ttl_ms, is_kept, may_wait: *may_wait };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
@@ -184,7 +184,7 @@ fn in_flight<R: ReadState>(
 ) -> Result<StartsInFlight, StateError> {
     let mut load = StartsInFlight::default();
     for key in std::mem::take(started) {
-        if let Some(id) = view.key(&key.namespace, &key.name)?.as_ref().and_then(KeyRecord::backend_id)
+        if let Some(id) = view.key(key.as_name())?.as_ref().and_then(KeyRecord::backend_id)
             && let Some(backend) = view.backend(id)?
             && backend.state().status() < BackendStatus::Waiting
             && now_ms.saturating_sub(backend.scheduled_at_ms()) < IN_FLIGHT_MS_MAX

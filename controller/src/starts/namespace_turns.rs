@@ -6,6 +6,7 @@
 use holdfast_api::KeyConfig;
 use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::KeyName;
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;
@@ -75,7 +76,7 @@ impl NamespaceTurns {
             self.cursor = entries.pop().unwrap_or_default().0;
         }
         for (entry, _) in &entries {
-            let Some((_, (namespace, _))) = row_keys::split_due_start(entry) else { continue };
+            let Some((_, KeyName { namespace, .. })) = row_keys::split_due_start(entry) else { continue };
             if let Some(known) = self.found.get_mut(namespace) {
                 if known.len() < KEYS_PER_NAMESPACE_MAX && !known.contains(entry) {
                     known.push(entry.clone());
@@ -96,11 +97,11 @@ impl NamespaceTurns {
     ) -> Result<Vec<KeyConfig>, StateError> {
         let mut due = Vec::new();
         for entry in self.found.remove(namespace).unwrap_or_default() {
-            if let Some((_, (_, name))) = row_keys::split_due_start(&entry)
+            if let Some((_, key)) = row_keys::split_due_start(&entry)
                 && view.0.get(queue.table(), &entry)?.is_some()
-                && let Some(keep) = view.key_rules(namespace, name)?.keep
+                && let Some(keep) = view.key_rules(key)?.keep
             {
-                due.push(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: keep.tag });
+                due.push(key.with_tag(keep.tag));
                 self.found.entry(namespace.to_owned()).or_default().push(entry);
             }
         }

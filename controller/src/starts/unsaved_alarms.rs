@@ -59,10 +59,10 @@ pub fn settlements<R: ReadState>(
     }
     let alarms = view.unsaved_alarms(&after, EXAMINED_MAX)?;
     if let Some((last, _)) = alarms.get(EXAMINED_MAX - 1) {
-        *cursor = row_keys::pair(&last.namespace, &last.name);
+        *cursor = row_keys::key(last.as_name());
     }
     for (key, alarm) in alarms {
-        let save = match view.alarm_results(&key.namespace, &key.name, &alarm, now_ms)? {
+        let save = match view.alarm_results(key.as_name(), &alarm, now_ms)? {
             AlarmResults::Settled | AlarmResults::Lost => None,
             AlarmResults::InUse { token } if now_ms.saturating_sub(alarm.since_ms) >= SAVE_DELAY_MS => {
                 Some((token, alarm.index))

@@ -11,6 +11,7 @@ mod socket;
 use crate::common::{ADMIN, CLUSTER, Client, LOCAL_TIME_MS, Server, wait_until};
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_state::backends::DroneReads;
+use holdfast_types::KeyName;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -60,7 +61,7 @@ async fn start(server: &Server, name: &str, files: Value) -> Value {
 
 /// Id and token of the backend that holds a key.
 fn holder(server: &Server, name: &str) -> Option<(String, u64)> {
-    let held = server.store.local().view.key("", name).unwrap()?;
+    let held = server.store.local().view.key(KeyName { namespace: "", name }).unwrap()?;
     let KeyHolder::Backend { id, .. } = held.holder else { return None };
     Some((id, held.token))
 }

@@ -6,9 +6,10 @@ use holdfast_keys::KeyReads;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::files::FileReads;
 use holdfast_state::kept::KeptReads;
+use holdfast_types::KeyName;
 
 fn is_free(server: &Server, name: &str) -> bool {
-    server.store.local().view.key("", name).unwrap().is_none()
+    server.store.local().view.key(KeyName { namespace: "", name }).unwrap().is_none()
 }
 
 #[tokio::test]
@@ -357,7 +358,7 @@ async fn an_import_with_a_restart_locks_after_the_final_save_unless_its_client_h
     });
     assert_eq!(begun["head"], save(token, "end"));
     assert!(!is_free(&server, "k") && !is_paused(&server, "k"));
-    assert!(!server.store.local().view.key_rules("", "k").unwrap().is_suspended);
+    assert!(!server.store.local().view.key_rules(KeyName { namespace: "", name: "k" }).unwrap().is_suspended);
     server.stop().await;
 }
 
@@ -366,7 +367,8 @@ async fn a_deletion_is_finished_although_its_client_has_hung_up() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
     start(&server, "k", json!(true)).await;
-    let is_suspended = || server.store.local().view.key_rules("", "k").unwrap().is_suspended;
+    let is_suspended =
+        || server.store.local().view.key_rules(KeyName { namespace: "", name: "k" }).unwrap().is_suspended;
     tokio::select! {
         early = server.call(ADMIN, "POST /ctrl/key/delete", json!({"name": "k"})) => panic!("{early:?}"),
         () = wait_until("the suspension", is_suspended) => {}

@@ -28,11 +28,11 @@ pub fn hold(
         ensure(expired.token < token, || {
             format!("token {} of key {:?} is followed by {token}", expired.token, key.name)
         })?;
-        expire(cx, &key.namespace, &key.name, &expired)?;
+        expire(cx, key.as_name(), &expired)?;
     }
     let expires_at_ms = cx.now_ms.saturating_add(ttl_ms);
     let change = KeyChange::Acquired { tag: key.tag.clone(), holder: holder.clone() };
-    record_event(cx, &key.namespace, &key.name, token, change)?;
+    record_event(cx, key.as_name(), token, change)?;
     let record = KeyRecord {
         tag: key.tag.clone(),
         holder,
@@ -46,8 +46,8 @@ pub fn hold(
         is_managed: false,
         is_stopped: false,
     };
-    put_key(cx, &key.namespace, &key.name, &record);
-    index_key(cx, &key.namespace, &key.name, &record);
+    put_key(cx, key.as_name(), &record);
+    index_key(cx, key.as_name(), &record);
     cx.progress.keys_held += 1;
     Ok(token)
 }

@@ -13,6 +13,7 @@ use crate::reads::KeyReads;
 use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::free_key;
 use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 /// Acquires a lock like [`crate::acquire_lock`], but a retry with the same claim `id` gets the same token.
 pub fn claim_lock(
@@ -21,7 +22,7 @@ pub fn claim_lock(
     id: u128,
     attempt: u64,
 ) -> KeyResult<Grant> {
-    let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
+    let held = cx.view().key(lock.key.as_name())?;
     let Some(&KeyRecord { token, holder: KeyHolder::Program { expiry_ms, .. }, .. }) =
         held.as_ref().filter(|key| key.is_claimed_by(id, cx.now_ms))
     else {
@@ -38,16 +39,15 @@ pub fn claim_lock(
 /// refuse later attempts of a withdrawn claim.
 pub fn withdraw(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     what: &Withdrawal,
 ) -> Result<bool, StateError> {
     let is_meant = |claim: Claim| match what {
         Withdrawal::Attempt { attempt, .. } => claim.only_attempt == Some(*attempt),
         Withdrawal::Claim(id) => claim.id == *id,
     };
-    let held = cx.view().key(namespace, name)?.filter(|key| key.claim.is_some_and(is_meant));
+    let held = cx.view().key(name)?.filter(|key| key.claim.is_some_and(is_meant));
     let Some(key) = held else { return Ok(false) };
-    free_key(cx, namespace, name, &key)?;
+    free_key(cx, name, &key)?;
     Ok(true)
 }

@@ -2,7 +2,7 @@
 
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Lock {
@@ -32,6 +32,12 @@ pub struct LockToken {
     pub namespace: String,
     pub name: String,
     pub token: u64,
+}
+
+impl LockToken {
+    pub fn as_name(&self) -> KeyName<'_> {
+        KeyName { namespace: &self.namespace, name: &self.name }
+    }
 }
 
 /// An entry of the expiry index, naming a key that a sweep frees if it has expired.

@@ -11,6 +11,7 @@ use bincode::{Decode, Encode};
 use easy_ext::ext;
 use holdfast_tables::codec::{OneVersion, decode};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_types::KeyName;
 use holdfast_types::files::Save;
 
 /// How many events a search reads at a time.
@@ -118,8 +119,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns a key's last `limit` events, newest first. Searches the last `search_max` events of all keys.
     fn last_events_of_key(
         &self,
-        namespace: &str,
-        name: &str,
+        key: KeyName,
         limit: usize,
         search_max: u32,
     ) -> Result<Vec<KeyEventRecord>, StateError> {
@@ -141,7 +141,7 @@ pub impl<R: ReadState> View<R> {
                     return Ok(found);
                 }
                 previous = event.at;
-                if event.namespace == namespace && event.name == name {
+                if event.namespace == key.namespace && event.name == key.name {
                     found.push(event);
                 }
             }
@@ -154,8 +154,7 @@ pub impl<R: ReadState> View<R> {
 /// Appends an event to the ring buffer, and notifies watchers.
 pub fn record_event(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     token: u64,
     change: KeyChange,
 ) -> Result<(), StateError> {
@@ -163,8 +162,8 @@ pub fn record_event(
     let record = KeyEventRecord {
         at: (cx.at.index, cx.next_event),
         time_ms: cx.now_ms,
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
+        namespace: key.namespace.to_owned(),
+        name: key.name.to_owned(),
         token,
         change,
     };

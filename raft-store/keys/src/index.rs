@@ -5,25 +5,23 @@ use crate::outcome::{KeyNotice, Renewal, RenewedKey};
 use crate::platform::Platform;
 use crate::record::KeyRecord;
 use holdfast_tables::{Table, row_keys};
+use holdfast_types::KeyName;
 
-pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, namespace: &str, name: &str, record: &KeyRecord) {
-    cx.put(Table::Keys, row_keys::pair(namespace, name), record);
+pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, key: KeyName, record: &KeyRecord) {
+    cx.put(Table::Keys, row_keys::key(key), record);
 }
 
 /// Renews a key whose expiry is in its own row, not in a lease page. Leaves the expiry index stale to save a
 /// write; the sweep corrects it.
 pub(crate) fn extend_key(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     mut key: KeyRecord,
     expiry_ms: u64,
 ) {
     key.expires_at_ms = key.expires_at_ms.max(cx.now_ms.saturating_add(expiry_ms));
-    let token = key.token;
-    let named = || RenewedKey::Named { namespace: namespace.to_owned(), name: name.to_owned(), token };
-    tell_renewal(cx, named, key.expires_at_ms);
-    put_key(cx, namespace, name, &key);
+    tell_renewal(cx, || RenewedKey::named(name, key.token), key.expires_at_ms);
+    put_key(cx, name, &key);
 }
 
 pub(crate) fn tell_renewal(
@@ -36,12 +34,7 @@ pub(crate) fn tell_renewal(
     }
 }
 
-pub(crate) fn index_key(
-    cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
-    record: &KeyRecord,
-) {
-    let at = row_keys::timed(record.indexed_at_ms, &row_keys::pair(namespace, name));
+pub(crate) fn index_key(cx: &mut EntryContext<impl Platform>, key: KeyName, record: &KeyRecord) {
+    let at = row_keys::timed(record.indexed_at_ms, &row_keys::key(key));
     cx.txn.put(Table::KeyExpiry, at, record.token.to_be_bytes().to_vec());
 }

@@ -17,11 +17,11 @@ use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::{free_key, release_as};
 use crate::renew::put_renewability;
 use holdfast_tables::StateError;
-use holdfast_types::KeyConfig;
+use holdfast_types::KeyName;
 
 /// Acquires a free key. Refuses a held key even to its holder, since a name does not prove who is asking.
 pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {
-    let held = cx.view().key(&lock.key.namespace, &lock.key.name)?;
+    let held = cx.view().key(lock.key.as_name())?;
     grant_if_free(cx, lock, held, None)
 }
 
@@ -70,15 +70,14 @@ pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Key
         Ok(lease) => lease,
         Err(error) => return Ok(Err(KeyRefusal::Lease(error.to_string()))),
     };
-    let &LockToken { ref namespace, ref name, token } = held;
-    if let Some((renewer, id)) = key.paged(namespace, name) {
+    let token = held.token;
+    if let Some((renewer, id)) = key.paged(held.as_name()) {
         let expires_at_ms = key.expires_at_ms.max(cx.now_ms.saturating_add(expiry_ms));
         change_lease(cx, renewer, id, |leases, at| leases[at].expires_at_ms = expires_at_ms)?;
-        let named = || RenewedKey::Named { namespace: namespace.clone(), name: name.clone(), token };
-        tell_renewal(cx, named, expires_at_ms);
+        tell_renewal(cx, || RenewedKey::named(held.as_name(), token), expires_at_ms);
     } else {
         key.mark_received();
-        extend_key(cx, namespace, name, key, expiry_ms);
+        extend_key(cx, held.as_name(), key, expiry_ms);
     }
     Ok(Ok(Grant { token, lease }))
 }
@@ -86,15 +85,15 @@ pub fn renew_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Key
 /// Releases a lock. Returns false if the token does not hold the key.
 pub fn unlock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
-    free_key(cx, &held.namespace, &held.name, &key)?;
+    free_key(cx, held.as_name(), &key)?;
     Ok(true)
 }
 
 /// Releases a lock like [`unlock`], but records that its holder gave it up after missing a deadline.
 pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
-    release_as(cx, &held.namespace, &held.name, &key, LockEnd::GivenBack)?;
-    P::key_freed(cx, &held.namespace, &held.name, &key)?;
+    release_as(cx, held.as_name(), &key, LockEnd::GivenBack)?;
+    P::key_freed(cx, held.as_name(), &key)?;
     Ok(true)
 }
 
@@ -103,17 +102,14 @@ pub fn give_back<P: Platform>(cx: &mut EntryContext<P>, held: &LockToken) -> Res
 pub fn stop_lock(cx: &mut EntryContext<impl Platform>, held: &LockToken) -> Result<bool, StateError> {
     let Some((key, _)) = find_lock(cx, held)? else { return Ok(false) };
     let stopped = KeyRecord { allow_renew: false, is_stopped: true, ..key };
-    put_renewability(cx, &held.namespace, &held.name, &stopped)?;
+    put_renewability(cx, held.as_name(), &stopped)?;
     Ok(true)
 }
 
 /// Sets [`KeyRecord::is_managed`] on a held lock.
-pub fn mark_managed(
-    cx: &mut EntryContext<impl Platform>,
-    KeyConfig { namespace, name, .. }: &KeyConfig,
-) -> Result<(), StateError> {
-    if let Some(key) = cx.view().key_row(namespace, name)? {
-        put_key(cx, namespace, name, &KeyRecord { is_managed: true, ..key });
+pub fn mark_managed(cx: &mut EntryContext<impl Platform>, name: KeyName) -> Result<(), StateError> {
+    if let Some(key) = cx.view().key_row(name)? {
+        put_key(cx, name, &KeyRecord { is_managed: true, ..key });
     }
     Ok(())
 }
@@ -124,7 +120,7 @@ fn find_lock(
     cx: &EntryContext<impl Platform>,
     held: &LockToken,
 ) -> Result<Option<(KeyRecord, u64)>, StateError> {
-    let key = cx.view().key(&held.namespace, &held.name)?.filter(|key| key.token == held.token);
+    let key = cx.view().key(held.as_name())?.filter(|key| key.token == held.token);
     Ok(key.and_then(|key| match key.holder {
         KeyHolder::Program { expiry_ms, .. } => Some((key, expiry_ms)),
         KeyHolder::Backend { .. } => None,

@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
-use holdfast_types::LeaseConfig;
+use holdfast_types::{KeyName, LeaseConfig};
 
 /// The outer error is fatal to the replica. The inner error refuses the request, and changes nothing.
 pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
@@ -121,4 +121,10 @@ pub enum RenewedKey {
         row: Vec<u8>,
         own_ttl_ms: Option<u64>,
     },
+}
+
+impl RenewedKey {
+    pub(crate) fn named(key: KeyName, token: u64) -> Self {
+        Self::Named { namespace: key.namespace.to_owned(), name: key.name.to_owned(), token }
+    }
 }

@@ -20,18 +20,18 @@ use crate::renewer::Renewer;
 use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_types::KeyName;
 
 /// Takes a key out of its page or out of the expiry index, whichever has it.
 pub(crate) fn unindex_key(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     key: &KeyRecord,
 ) -> Result<(), StateError> {
-    if let Some((renewer, id)) = key.paged(namespace, name) {
+    if let Some((renewer, id)) = key.paged(name) {
         return change_lease(cx, renewer, id, |leases, at| drop(leases.remove(at)));
     }
-    cx.txn.delete(Table::KeyExpiry, row_keys::timed(key.indexed_at_ms, &row_keys::pair(namespace, name)));
+    cx.txn.delete(Table::KeyExpiry, row_keys::timed(key.indexed_at_ms, &row_keys::key(name)));
     Ok(())
 }
 

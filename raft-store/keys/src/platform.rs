@@ -3,7 +3,7 @@
 use crate::context::EntryContext;
 use crate::record::KeyRecord;
 use holdfast_tables::StateError;
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 
 /// The layer that runs backends. Its hooks run while an entry is applied, and may read and write the state.
 pub trait Platform: Sized {
@@ -14,12 +14,7 @@ pub trait Platform: Sized {
     fn backend_lease(cx: &EntryContext<Self>, id: &str) -> Result<Option<BackendLease>, StateError>;
 
     /// Called after a key is unlocked, withdrawn, revoked or expired. A backend that held it counts as lost.
-    fn key_freed(
-        cx: &mut EntryContext<Self>,
-        namespace: &str,
-        name: &str,
-        key: &KeyRecord,
-    ) -> Result<(), StateError>;
+    fn key_freed(cx: &mut EntryContext<Self>, name: KeyName, key: &KeyRecord) -> Result<(), StateError>;
 }
 
 /// The fields of a backend that a renewal needs.

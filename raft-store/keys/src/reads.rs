@@ -9,6 +9,7 @@ use crate::round_record::Rounds;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, follow, row_keys};
+use holdfast_types::KeyName;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 /// Most rows that a prefix search across namespaces reads beyond its limit, since some may not match.
@@ -24,24 +25,24 @@ pub struct NamedKey {
 #[ext(KeyReads)]
 pub impl<R: ReadState> View<R> {
     /// Returns a key's record, or `None` if it is free. The caller must check `expires_at_ms` for expiry.
-    fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
-        let read_expiry = |key: &KeyRecord| match key.paged(namespace, name) {
-            Some((renewer, id)) => Ok(PageExpiries::read(self, renewer, id)?.of(id, key.token)),
-            None => Ok(Some(key.expires_at_ms)),
+    fn key(&self, key: KeyName) -> Result<Option<KeyRecord>, StateError> {
+        let read_expiry = |record: &KeyRecord| match record.paged(key) {
+            Some((renewer, id)) => Ok(PageExpiries::read(self, renewer, id)?.of(id, record.token)),
+            None => Ok(Some(record.expires_at_ms)),
         };
-        let not_in_page = |_: &KeyRecord| format!("key {name:?} is not in its page");
-        let found = follow(|| self.key_row(namespace, name), read_expiry, not_in_page)?;
-        Ok(found.map(|(key, expires_at_ms)| KeyRecord { expires_at_ms, ..key }))
+        let not_in_page = |_: &KeyRecord| format!("key {:?} is not in its page", key.name);
+        let found = follow(|| self.key_row(key), read_expiry, not_in_page)?;
+        Ok(found.map(|(record, expires_at_ms)| KeyRecord { expires_at_ms, ..record }))
     }
 
     /// Returns the record as stored, in which the expiry of a [paged](KeyRecord::paged) key is stale.
-    fn key_row(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
-        self.read(Table::Keys, &row_keys::pair(namespace, name))
+    fn key_row(&self, key: KeyName) -> Result<Option<KeyRecord>, StateError> {
+        self.read(Table::Keys, &row_keys::key(key))
     }
 
     /// Returns whether the key is held, or has expired and was not freed yet.
-    fn has_key_row(&self, namespace: &str, name: &str) -> Result<bool, StateError> {
-        Ok(self.0.get(Table::Keys, &row_keys::pair(namespace, name))?.is_some())
+    fn has_key_row(&self, key: KeyName) -> Result<bool, StateError> {
+        Ok(self.0.get(Table::Keys, &row_keys::key(key))?.is_some())
     }
 
     fn lease_page(&self, row_key: &[u8]) -> Result<Option<LeasePage>, StateError> {
@@ -78,23 +79,23 @@ pub impl<R: ReadState> View<R> {
         rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()
     }
 
-    /// Lists up to `limit` keys whose names begin with `prefix`, in `namespace` or in all, after `cursor`
-    /// (namespace, name). Also returns the next cursor, if any. Reads little more than `limit` rows, so a
+    /// Lists up to `limit` keys whose names begin with `prefix`, in `namespace` or in all, after `cursor`.
+    /// Also returns the next cursor (namespace, name), if any. Reads little more than `limit` rows, so a
     /// page can be short or empty although more keys follow.
     #[allow(clippy::type_complexity)]
     fn keys(
         &self,
         namespace: Option<&str>,
         prefix: &str,
-        cursor: Option<(&str, &str)>,
+        cursor: Option<KeyName>,
         limit: usize,
     ) -> Result<(Vec<NamedKey>, Option<(String, String)>), StateError> {
         let mut start = match namespace {
             Some(ns) => row_keys::pair(ns, prefix),
             None => Vec::new(),
         };
-        if let Some((ns, name)) = cursor {
-            start = start.max(row_keys::after(row_keys::pair(ns, name)));
+        if let Some(cursor) = cursor {
+            start = start.max(row_keys::after(row_keys::key(cursor)));
         }
         let end = namespace.map(|ns| [ns.as_bytes(), &[1]].concat());
         // Names with one prefix are contiguous within a namespace, but not across namespaces.
@@ -119,7 +120,7 @@ pub impl<R: ReadState> View<R> {
                 continue;
             }
             let mut record: KeyRecord = decode(value)?;
-            if let Some((renewer, id)) = record.paged(ns, name) {
+            if let Some((renewer, id)) = record.paged(KeyName { namespace: ns, name }) {
                 let page = match pages.entry(renewer.page(id)) {
                     Entry::Occupied(known) => known.into_mut(),
                     Entry::Vacant(new) => new.insert(PageExpiries::read(self, renewer, id)?),

@@ -2,6 +2,7 @@ use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
+use holdfast_types::KeyName;
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
@@ -61,7 +62,7 @@ impl KeyRecord {
     }
 
     /// Returns the renewer and id under which a [`crate::LeasePage`] stores this key's expiry, if one does.
-    pub fn paged<'a>(&'a self, namespace: &'a str, name: &'a str) -> Option<(Renewer<'a>, &'a str)> {
+    pub fn paged<'a>(&'a self, KeyName { namespace, name }: KeyName<'a>) -> Option<(Renewer<'a>, &'a str)> {
         match &self.holder {
             _ if !self.is_paged() => None,
             KeyHolder::Backend { id, drone_id } => Some((Renewer::Drone(*drone_id), id)),

@@ -12,7 +12,7 @@ use crate::record::{KeyHolder, KeyRecord};
 use crate::renewer::{Renewer, page_number};
 use crate::rounds::{join_round, leave_round, store_rounds};
 use holdfast_tables::StateError;
-use holdfast_types::LeaseConfig;
+use holdfast_types::{KeyName, LeaseConfig};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -130,14 +130,13 @@ pub fn renew_round(
 /// Allows or prevents renewals of a held key, and returns whether it changed. Ignores a stopped lock.
 pub fn set_allow_renew(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     key: KeyRecord,
     allow: bool,
 ) -> Result<bool, StateError> {
     let is_change = key.allow_renew != allow && !key.is_stopped;
     if is_change {
-        put_renewability(cx, namespace, name, &KeyRecord { allow_renew: allow, ..key })?;
+        put_renewability(cx, name, &KeyRecord { allow_renew: allow, ..key })?;
     }
     Ok(is_change)
 }
@@ -145,12 +144,11 @@ pub fn set_allow_renew(
 /// Writes a key whose `allow_renew` has changed, and clears the cached `renewable` flag in its page.
 pub(crate) fn put_renewability(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     key: &KeyRecord,
 ) -> Result<(), StateError> {
-    put_key(cx, namespace, name, key);
-    key.paged(namespace, name).map_or(Ok(()), |(renewer, id)| invalidate_renewability(cx, renewer, id))
+    put_key(cx, name, key);
+    key.paged(name).map_or(Ok(()), |(renewer, id)| invalidate_renewability(cx, renewer, id))
 }
 
 /// Renews a key after checking its record and its backend's, and moves it into `page` if there is room.
@@ -167,18 +165,18 @@ fn renew_by_records<P: Platform>(
 ) -> Result<RenewOutcome, StateError> {
     let id = item.id.as_str();
     let of_backend;
-    let (namespace, name, client, backend_ttl_ms) = match renewer {
+    let (name, client, backend_ttl_ms) = match renewer {
         Renewer::Drone(drone_id) => {
             let Some(backend) = P::backend_lease(cx, id)? else { return Ok(RenewOutcome::Unknown) };
             if backend.renewed_by != Some(drone_id) {
                 return Ok(RenewOutcome::NotHolder);
             }
             of_backend = backend.key;
-            (of_backend.namespace.as_str(), of_backend.name.as_str(), None, backend.own_ttl_ms)
+            (of_backend.as_name(), None, backend.own_ttl_ms)
         }
-        Renewer::Client { namespace, id: client } => (namespace, id, Some(client), None),
+        Renewer::Client { namespace, id: client } => (KeyName { namespace, name: id }, Some(client), None),
     };
-    let Some(mut key) = cx.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+    let Some(mut key) = cx.view().key_row(name)? else { return Ok(RenewOutcome::NotHolder) };
     let own_ttl_ms = match (renewer, &key.holder) {
         (Renewer::Drone(_), _) if key.backend_id() == Some(id) => backend_ttl_ms,
         (Renewer::Client { .. }, KeyHolder::Program { expiry_ms, .. }) if item.token == Some(key.token) => {
@@ -208,7 +206,7 @@ fn renew_by_records<P: Platform>(
         Err(_) if !page.has_room_for(id) || !can_be_indexed => {
             let lease = formed.or_ttl(own_ttl_ms);
             count_if_late(cx, renewer, expires_at_ms, &lease);
-            extend_key(cx, namespace, name, key, lease.expiry_ms);
+            extend_key(cx, name, key, lease.expiry_ms);
             return Ok(renewed(own_ttl_ms));
         }
         Err(at) => {
@@ -219,8 +217,8 @@ fn renew_by_records<P: Platform>(
                 renewable: Renewable::NeedsCheck,
             };
             page.leases.insert(at, paged);
-            unindex_key(cx, namespace, name, &key)?;
-            put_key(cx, namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
+            unindex_key(cx, name, &key)?;
+            put_key(cx, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, client, ..key });
             at
         }
     };
@@ -251,7 +249,7 @@ fn renew_paged(
     let key = || match renewer {
         Renewer::Drone(_) => RenewedKey::OfBackend { id: item.id.clone(), token: paged.token },
         Renewer::Client { namespace, .. } => {
-            RenewedKey::Named { namespace: namespace.to_owned(), name: item.id.clone(), token: paged.token }
+            RenewedKey::named(KeyName { namespace, name: &item.id }, paged.token)
         }
     };
     tell_renewal(cx, key, paged.expires_at_ms);

@@ -15,6 +15,7 @@ use crate::renewer::Renewer;
 use crate::round_record::Rounds;
 use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
+use holdfast_types::KeyName;
 
 /// Frees the expired keys in lease pages, in renewal rounds, and in the proposer's list `seen`.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {
@@ -26,23 +27,22 @@ pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<
 }
 
 fn sweep_key(cx: &mut EntryContext<impl Platform>, seen: &SweepKey) -> Result<(), StateError> {
-    let namespace = &seen.namespace;
-    let name = &seen.name;
-    let entry = row_keys::timed(seen.indexed_at_ms, &row_keys::pair(namespace, name));
+    let name = KeyName { namespace: &seen.namespace, name: &seen.name };
+    let entry = row_keys::timed(seen.indexed_at_ms, &row_keys::key(name));
     if cx.txn.get(Table::KeyExpiry, &entry)? != Some(seen.token.to_be_bytes().to_vec()) {
         return Ok(());
     }
-    let key = cx.view().key(namespace, name)?;
+    let key = cx.view().key(name)?;
     match key.filter(|key| key.token == seen.token && key.indexed_at_ms == seen.indexed_at_ms) {
         // The key was freed or acquired again.
         None => cx.txn.delete(Table::KeyExpiry, entry),
-        Some(key) if key.expires_at_ms <= cx.now_ms => expire(cx, namespace, name, &key)?,
+        Some(key) if key.expires_at_ms <= cx.now_ms => expire(cx, name, &key)?,
         // The key was renewed since it was indexed, so reindex it.
         Some(mut key) => {
             cx.txn.delete(Table::KeyExpiry, entry);
             key.indexed_at_ms = key.expires_at_ms;
-            put_key(cx, namespace, name, &key);
-            index_key(cx, namespace, name, &key);
+            put_key(cx, name, &key);
+            index_key(cx, name, &key);
         }
     }
     Ok(())
@@ -138,15 +138,15 @@ fn expire_lease<P: Platform>(
 ) -> Result<(), StateError> {
     let id = lease.id.as_str();
     let of_backend;
-    let (namespace, name) = match renewer {
+    let name = match renewer {
         Renewer::Drone(_) => {
             let unknown = || damaged(format!("a record leads to the unknown backend {id}"));
             of_backend = P::backend_lease(cx, id)?.ok_or_else(unknown)?.key;
-            (of_backend.namespace.as_str(), of_backend.name.as_str())
+            of_backend.as_name()
         }
-        Renewer::Client { namespace, .. } => (namespace, id),
+        Renewer::Client { namespace, .. } => KeyName { namespace, name: id },
     };
-    let key = cx.view().key(namespace, name)?.filter(|key| key.token == lease.token);
+    let key = cx.view().key(name)?.filter(|key| key.token == lease.token);
     let key = key.ok_or_else(|| damaged(format!("{id:?} has a lease and no key")))?;
-    expire(cx, namespace, name, &key)
+    expire(cx, name, &key)
 }

@@ -196,14 +196,14 @@ fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply
         KeyCommand::RenewLock(token) => granted(keys::renew_lock(cx, &held(token))?),
         KeyCommand::Unlock(token) => Reply::Changed(keys::unlock(cx, &held(token))?),
         KeyCommand::Stop(token) => Reply::Changed(keys::stop_lock(cx, &held(token))?),
-        KeyCommand::MarkManaged => keys::mark_managed(cx, &key).map(|()| Reply::Done)?,
-        KeyCommand::Withdraw(what) => Reply::Changed(keys::withdraw(cx, NAMESPACE, name, &what)?),
-        KeyCommand::AllowRenew(allow) => match cx.view().key(NAMESPACE, name)? {
-            Some(record) => Reply::Changed(keys::set_allow_renew(cx, NAMESPACE, name, record, allow)?),
+        KeyCommand::MarkManaged => keys::mark_managed(cx, key.as_name()).map(|()| Reply::Done)?,
+        KeyCommand::Withdraw(what) => Reply::Changed(keys::withdraw(cx, key.as_name(), &what)?),
+        KeyCommand::AllowRenew(allow) => match cx.view().key(key.as_name())? {
+            Some(record) => Reply::Changed(keys::set_allow_renew(cx, key.as_name(), record, allow)?),
             None => Reply::Changed(false),
         },
         KeyCommand::Revoke => {
-            keys::revoke_key(cx, NAMESPACE, name)?.map_or_else(Reply::Refused, |()| Reply::Done)
+            keys::revoke_key(cx, key.as_name())?.map_or_else(Reply::Refused, |()| Reply::Done)
         }
     })
 }

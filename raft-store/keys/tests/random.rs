@@ -9,6 +9,7 @@ use holdfast_tables::old_levels::{
     FORMAT_LEVEL_STOPPED_LOCKS,
 };
 use holdfast_tables::{Table, row_keys};
+use holdfast_types::KeyName;
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -232,7 +233,13 @@ impl RandomRun {
             // A delayed sweep may miss expired keys, but must free no others.
             (Command::Sweep(_), _) => {
                 for name in model.expired() {
-                    if self.replica.view().key(NAMESPACE, &name).unwrap().is_none() {
+                    if self
+                        .replica
+                        .view()
+                        .key(KeyName { namespace: NAMESPACE, name: &name })
+                        .unwrap()
+                        .is_none()
+                    {
                         model.free(&name);
                     }
                 }
@@ -282,10 +289,19 @@ impl RandomRun {
         for (limit, search_max) in [(usize::MAX, u32::MAX), (2, u32::MAX), (usize::MAX, 3)] {
             let searched = all.iter().rev().take(search_max as usize);
             let expected = searched.filter(|event| event.name == last.name).take(limit).cloned();
-            let found = view.last_events_of_key(&last.namespace, &last.name, limit, search_max).unwrap();
+            let found = view
+                .last_events_of_key(
+                    KeyName { namespace: &last.namespace, name: &last.name },
+                    limit,
+                    search_max,
+                )
+                .unwrap();
             assert_eq!(found, Vec::from_iter(expected));
         }
-        assert_eq!(view.last_events_of_key("another", &last.name, 1, u32::MAX).unwrap(), []);
+        assert_eq!(
+            view.last_events_of_key(KeyName { namespace: "another", name: &last.name }, 1, u32::MAX).unwrap(),
+            []
+        );
         let resumed = view.key_event_after(view.oldest_key_position().unwrap()).unwrap();
         assert_eq!(resumed, Some(if oldest == 0 { 0 } else { oldest + 1 }));
     }

@@ -5,7 +5,7 @@ use holdfast_keys::{
     acquisition_blocker, hold, invalidate_renewability, release,
 };
 use holdfast_tables::StateError;
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ impl Platform for ToyPlatform {
         Ok(cx.platform.backends.get(id).cloned())
     }
 
-    fn key_freed(cx: &mut Context, _: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
+    fn key_freed(cx: &mut Context, KeyName { name, .. }: KeyName, key: &KeyRecord) -> Result<(), StateError> {
         cx.platform.freed.push((name.to_owned(), key.token));
         Ok(())
     }
@@ -41,7 +41,7 @@ pub fn start(
     drone_id: i32,
     ttl_ms: Option<u64>,
 ) -> KeyResult<Grant> {
-    let mut held = cx.view().key(&key.namespace, &key.name)?;
+    let mut held = cx.view().key(key.as_name())?;
     if let Some(record) = held.take_if(|record| record.expires_at_ms > cx.now_ms) {
         return Ok(Err(KeyRefusal::Held { holder: holder_name(&record.holder).to_owned() }));
     }
@@ -58,15 +58,15 @@ pub fn start(
 
 /// Releases a key because its backend has ended. Returns whether a backend held it.
 pub fn end(cx: &mut Context, key: &KeyConfig) -> Result<bool, StateError> {
-    let held = cx.view().key(&key.namespace, &key.name)?.filter(|record| record.backend_id().is_some());
+    let held = cx.view().key(key.as_name())?.filter(|record| record.backend_id().is_some());
     let Some(record) = held else { return Ok(false) };
-    release(cx, &key.namespace, &key.name, &record)?;
+    release(cx, key.as_name(), &record)?;
     Ok(true)
 }
 
 /// Lets no drone renew the backend of a key any more. Returns whether a backend holds it.
 pub fn disown(cx: &mut Context, key: &KeyConfig) -> Result<bool, StateError> {
-    let holder = cx.view().key(&key.namespace, &key.name)?.map(|record| record.holder);
+    let holder = cx.view().key(key.as_name())?.map(|record| record.holder);
     let Some(KeyHolder::Backend { id, drone_id }) = holder else { return Ok(false) };
     cx.platform.backends.get_mut(&id).unwrap().renewed_by = None;
     invalidate_renewability(cx, drone_id.into(), &id)?;

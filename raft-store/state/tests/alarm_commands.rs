@@ -4,8 +4,8 @@
 //! TIME` · `read_alarm KEY INDEX` · `settle KEY [saved=INDEX]`. `alarm KEY` is no entry, and shows what the
 //! key has.
 
-use crate::common::Replica;
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
+use crate::common::{Replica, key_named};
 use crate::files_commands::next;
 use crate::scripts::Result;
 use goldenscript::ArgumentConsumer;
@@ -37,7 +37,7 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
 pub fn show(replica: &Replica, key: &str) -> Result<String> {
     let unread = |is_unread| if is_unread { " (unread)" } else { "" };
     let mut out = String::new();
-    match replica.view().alarm("", key)? {
+    match replica.view().alarm(key_named(key))? {
         Some(alarm) => {
             write!(out, "alarm at {}{}", alarm.at_ms, unread(alarm.unread_since.is_some()))?;
             if let Some(index) = alarm.rung_index {
@@ -49,7 +49,7 @@ pub fn show(replica: &Replica, key: &str) -> Result<String> {
         }
         None => out.push_str("no alarm"),
     }
-    if let Some(alarm) = replica.view().unsaved_alarm("", key)? {
+    if let Some(alarm) = replica.view().unsaved_alarm(key_named(key))? {
         write!(
             out,
             "; the one at {} awaits a save of token {} since #{}",

@@ -3,7 +3,7 @@
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, start, template};
-use crate::common::{LEASE, from_drone, key};
+use crate::common::{LEASE, from_drone, key, key_named};
 use holdfast_state::alarms::{ALARMS_PER_ENTRY_MAX, AlarmCounts, AlarmReads};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN};
 use holdfast_state::drones::{ActivityReport, FromDrone};
@@ -41,7 +41,12 @@ fn make_due(fleet: &mut Fleet) {
 
 /// The time of a key's alarm, and whether it has rung.
 fn alarm(fleet: &Fleet, name: &str) -> Option<(u64, bool)> {
-    fleet.replica.view().alarm("", name).unwrap().map(|alarm| (alarm.at_ms, alarm.rung_index.is_some()))
+    fleet
+        .replica
+        .view()
+        .alarm(key_named(name))
+        .unwrap()
+        .map(|alarm| (alarm.at_ms, alarm.rung_index.is_some()))
 }
 
 fn counts(fleet: &Fleet) -> AlarmCounts {
@@ -49,7 +54,7 @@ fn counts(fleet: &Fleet) -> AlarmCounts {
 }
 
 fn rules(fleet: &Fleet) -> KeyRules {
-    fleet.replica.view().key_rules("", "k").unwrap()
+    fleet.replica.view().key_rules(key_named("k")).unwrap()
 }
 
 fn start_by(fleet: &mut Fleet, name: &str, by: Starter) -> Result<String, Refusal> {
@@ -81,7 +86,7 @@ fn an_alarm_rings_once_and_never_early() {
     assert_eq!(fleet.apply(wake("k", "t", AT_MS)), UNCHANGED);
 
     assert_eq!(fleet.apply(ring(AT_MS)), CHANGED);
-    let rung = fleet.replica.view().alarm("", "k").unwrap().unwrap();
+    let rung = fleet.replica.view().alarm(key_named("k")).unwrap().unwrap();
     assert_eq!(rung.rung_index, Some(fleet.replica.index));
     assert!(fleet.is_due("k"));
     assert_eq!(fleet.connect("k", BOTH), Err(Refusal::Kept));
@@ -90,7 +95,7 @@ fn an_alarm_rings_once_and_never_early() {
     for command in [wake("k", "t", AT_MS), ring(LATER_MS), ring(1)] {
         assert_eq!(fleet.apply(command), UNCHANGED);
     }
-    assert_eq!(fleet.replica.view().alarm("", "k").unwrap(), Some(rung));
+    assert_eq!(fleet.replica.view().alarm(key_named("k")).unwrap(), Some(rung));
 }
 
 #[test]

@@ -4,8 +4,8 @@ use crate::common::alarms::{cancel, ring, wake};
 use crate::common::fleet::Fleet;
 use crate::common::templates::{keep, put, revocation, revoke_key_tokens, start, template};
 use crate::common::{
-    LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
-    with_ceiling,
+    LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, key_named, plain, register, spawn,
+    stamp, with_ceiling,
 };
 use holdfast_keys::{KEYS_HELD_FOR_LOCK_MAX, KeyReads, Lock};
 use holdfast_state::access::{
@@ -263,6 +263,6 @@ fn due_alarms_do_not_count_as_rules_of_keys() {
     let mut replica = with_row(Table::Meta, row_keys::TEMPLATE_COUNTS.to_vec(), encode(&counts));
     assert!(!is_full(&mut replica, wake("k", "t", 1)) && !is_full(&mut replica, ring(1)));
     assert!(is_full(&mut replica, keep("k", Some("t"))));
-    assert!(replica.view().key_rules("", "k").unwrap().is_by_alarm);
+    assert!(replica.view().key_rules(key_named("k")).unwrap().is_by_alarm);
     assert_eq!(replica.view().template_counts().unwrap(), counts);
 }

@@ -2,9 +2,9 @@
 
 use crate::common::files::{STORE, command, condition, executable, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
-use crate::common::key;
 use crate::common::old_layouts::launch_at;
 use crate::common::templates::{keep, put, template};
+use crate::common::{key, key_named};
 use holdfast_keys::{KeyReads, LockToken};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::{
@@ -194,7 +194,7 @@ fn a_kept_key_is_reserved_under_a_pause_from_level_6_on_and_is_due_afterwards() 
         assert_eq!(is_reserved(&mut site, "k"), level == 6);
         site.act("k", CheckpointAction::EndPause(token)).unwrap();
         assert_eq!(site.fleet.is_due("k"), level == 5);
-        let held = site.fleet.replica.view().key("", "k").unwrap();
+        let held = site.fleet.replica.view().key(key_named("k")).unwrap();
         if let Some(held) = held {
             let lock = LockToken { namespace: String::new(), name: "k".to_owned(), token: held.token };
             site.fleet.apply(Command::Unlock(lock));

@@ -16,6 +16,7 @@ use holdfast_state::proxies::{CertificateRecord, ProxiesRecord};
 use holdfast_state::templates::{KeyVersions, TemplateReads, TemplateRecord, TemplateVersion, Trial};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{MemberIdsRecord, ReadState, Table, row_keys};
+use holdfast_types::KeyName;
 use holdfast_types::machine::roles_text;
 use std::error::Error;
 use std::fmt::Write as _;
@@ -66,7 +67,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::Keys => {
                 let (namespace, name) = row_keys::split_pair(&key).ok_or("a name")?;
-                show_key(&key, &replica.view().key(namespace, name)?.ok_or("a key")?)
+                show_key(&key, &replica.view().key(KeyName { namespace, name })?.ok_or("a key")?)
             }
             Table::LeasePages => {
                 let leases = decode::<LeasePage>(&value)?.leases.into_iter().map(|lease| {
@@ -229,14 +230,14 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),
             Table::DueStarts | Table::DueAlarms | Table::AlarmTimes => {
-                let (template, (namespace, name)) = row_keys::split_due_start(&key).ok_or("an entry")?;
-                format!("{template} {}", show_pair(&row_keys::pair(namespace, name)))
+                let (template, name) = row_keys::split_due_start(&key).ok_or("an entry")?;
+                format!("{template} {}", show_pair(&row_keys::key(name)))
             }
             Table::Alarms => format!("{} {:?}", show_pair(&key), decode::<AlarmRecord>(&value)?),
             Table::UnsavedAlarms => format!("{} {:?}", show_pair(&key), decode::<UnsavedAlarm>(&value)?),
             Table::AlarmCursors => {
-                let (template, (namespace, name)) = row_keys::split_due_start(&value).ok_or("a cursor")?;
-                format!("{template} {}", show_pair(&row_keys::pair(namespace, name)))
+                let (template, name) = row_keys::split_due_start(&value).ok_or("a cursor")?;
+                format!("{template} {}", show_pair(&row_keys::key(name)))
             }
             Table::NamespaceAlarms => {
                 format!("{} alarms={}", show_pair(&key), u64::from_be_bytes(value.as_slice().try_into()?))

@@ -2,7 +2,8 @@
 //! running.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, report, spawn, stamp, state_of,
+    LEASE, Replica, acquire, form, heartbeat, key, key_named, plain, register, renew, report, spawn, stamp,
+    state_of,
 };
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, RenewOutcome};
 use holdfast_state::backends::{ActionReads, DroneReads};
@@ -32,7 +33,7 @@ pub fn put(replica: &mut Replica, table: Table, key: Vec<u8>, value: Option<Vec<
 }
 
 fn change_key(replica: &mut Replica, change: impl FnOnce(&mut KeyRecord)) {
-    let mut record = replica.view().key("", "k").unwrap().unwrap();
+    let mut record = replica.view().key(key_named("k")).unwrap().unwrap();
     change(&mut record);
     put(replica, Table::Keys, row_keys::pair("", "k"), Some(encode(&record)));
 }
@@ -77,7 +78,7 @@ fn a_terminated_report_does_not_release_the_key_of_another_token() {
     let mut replica = with_a_holder();
     change_key(&mut replica, |key| key.token = 99);
     replica.apply(1, stamp(0), &plain(report(1, "s1", "b1", state_of(BackendStatus::Terminated), None)));
-    assert_eq!(replica.view().key("", "k").unwrap().unwrap().token, 99);
+    assert_eq!(replica.view().key(key_named("k")).unwrap().unwrap().token, 99);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Who watches keys misses nothing and sees nothing twice, however often they reconnect, and to whichever replica.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, key, plain, register, report, spawn, stamp, state_of,
+    LEASE, Replica, acquire, form, heartbeat, key, key_named, plain, register, report, spawn, stamp, state_of,
 };
 use holdfast_keys::{
     KeyChange, KeyEventReads, KeyEventRecord, KeyHolder, KeyReads, Lock, LockToken, Renewal, RenewedKey,
@@ -113,7 +113,7 @@ impl History {
                 }
                 Op::Release { key: name } => {
                     let name = format!("k{name}");
-                    let Some(record) = replica.view().key("", &name).unwrap() else { continue };
+                    let Some(record) = replica.view().key(key_named(&name)).unwrap() else { continue };
                     let token = record.token;
                     match record.holder {
                         KeyHolder::Program { .. } => {

@@ -3,7 +3,7 @@
 use crate::common::alarms::wake;
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, template};
-use crate::common::{files, key};
+use crate::common::{files, key, key_named};
 use holdfast_state::access::RevocationReads;
 use holdfast_state::alarms::AlarmReads;
 use holdfast_state::backends::Launch;
@@ -59,7 +59,7 @@ fn delete(name: &str, is_last: bool) -> Command {
 }
 
 fn settings(fleet: &Fleet, name: &str) -> KeySettings {
-    fleet.replica.view().key_settings("", name).unwrap()
+    fleet.replica.view().key_settings(key_named(name)).unwrap()
 }
 
 fn values(fleet: &Fleet, table: Table) -> Vec<Vec<u8>> {
@@ -174,8 +174,8 @@ fn a_deletion_removes_all_that_starts_a_key_and_suspends_it_until_the_last_step(
     let has_starts = |fleet: &Fleet| {
         let view = fleet.replica.view();
         [
-            view.key_rules("", "k").unwrap().keep.is_some(),
-            view.alarm("", "k").unwrap().is_some(),
+            view.key_rules(key_named("k")).unwrap().keep.is_some(),
+            view.alarm(key_named("k")).unwrap().is_some(),
             view.host("k.example").unwrap().is_some(),
             !view.is_revoked(&key("k", ""), Some("ann"), None, issued_index).unwrap(),
         ]
@@ -185,7 +185,7 @@ fn a_deletion_removes_all_that_starts_a_key_and_suspends_it_until_the_last_step(
     for _ in 0..2 {
         assert_eq!(fleet.apply(delete("k", false)), CHANGED);
         assert_eq!(has_starts(&fleet), [false; 4]);
-        assert!(fleet.replica.view().key_rules("", "k").unwrap().is_suspended);
+        assert!(fleet.replica.view().key_rules(key_named("k")).unwrap().is_suspended);
     }
     assert_eq!(settings(&fleet, "k"), KeySettings::default());
     let asked = fleet.backend(&backend).termination_asked;
@@ -197,7 +197,7 @@ fn a_deletion_removes_all_that_starts_a_key_and_suspends_it_until_the_last_step(
     fleet.kill(&backend, TerminationReason::External);
     assert_eq!(fleet.apply(delete("k", true)), CHANGED);
     assert_eq!(has_starts(&fleet), [false; 4]);
-    assert_eq!(fleet.replica.view().key_rules("", "k").unwrap(), KeyRules::default());
+    assert_eq!(fleet.replica.view().key_rules(key_named("k")).unwrap(), KeyRules::default());
     assert_eq!(fleet.replica.view().known_keys(&[], None, 10).unwrap(), [key("neighbour", "")]);
     assert_eq!(settings(&fleet, "neighbour"), neighbour);
 }
@@ -214,5 +214,5 @@ fn a_key_that_a_program_holds_is_not_deleted() {
         assert_eq!(fleet.apply(delete("k", is_last)), Outcome::Refused(held));
     }
     assert_eq!(settings(&fleet, "k").env["PLAN"], "pro");
-    assert!(!fleet.replica.view().key_rules("", "k").unwrap().is_suspended);
+    assert!(!fleet.replica.view().key_rules(key_named("k")).unwrap().is_suspended);
 }

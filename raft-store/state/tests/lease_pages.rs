@@ -1,8 +1,8 @@
 //! Pages change what renewals and sweeps cost, and nothing of what they decide.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, from_drone, heartbeat, key, plain, register, report, spawn, stamp,
-    state_of, tables_agree,
+    LEASE, Replica, acquire, form, from_drone, heartbeat, key, key_named, plain, register, report, spawn,
+    stamp, state_of, tables_agree,
 };
 use crate::racing_reads::changing_after;
 use holdfast_keys::page_number;
@@ -135,12 +135,12 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     leader.apply(report(1, "s1", "b0", state_of(BackendStatus::Terminated), None));
     let next = leader.acquire("b0", "next");
     let racing = || changing_after(1, &before, &leader.replica.state);
-    assert_eq!(racing().key("", "b0").unwrap().map(|key| key.token), next);
+    assert_eq!(racing().key(key_named("b0")).unwrap().map(|key| key.token), next);
     assert_eq!(racing().keys(None, "", None, 9).unwrap().0, []);
 
     let mut damaged = before.clone();
     damaged.commit(Writes::from([((Table::LeasePages, holdfast_keys::Renewer::Drone(1).page("b0")), None)]));
-    assert!(matches!(View(&damaged).key("", "b0"), Err(StateError::Damaged(_))));
+    assert!(matches!(View(&damaged).key(key_named("b0")), Err(StateError::Damaged(_))));
 }
 
 /// Numbers of backends count from the latest.

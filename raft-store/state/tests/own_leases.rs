@@ -1,7 +1,7 @@
 //! Keys with timelines of their own, beside those with the cluster's.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, key, list, listed, listed_backend, plain, register,
+    LEASE, Replica, acquire, form, heartbeat, key, key_named, list, listed, listed_backend, plain, register,
     register_from, renew, resuming, spawn, stamp, tables_agree, with_ceiling, with_leases, with_level,
     with_ttl,
 };
@@ -78,7 +78,7 @@ impl Leader {
     }
 
     fn left_ms(&self, name: &str) -> Option<u64> {
-        self.replica.view().key("", name).unwrap().map(|key| key.expires_at_ms - self.now_ms)
+        self.replica.view().key(key_named(name)).unwrap().map(|key| key.expires_at_ms - self.now_ms)
     }
 }
 

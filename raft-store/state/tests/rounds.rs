@@ -1,8 +1,8 @@
 //! Rounds change what renewals and sweeps cost, and nothing of what they decide.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, from_drone, heartbeat, key, list, listed, listed_backend, plain, register,
-    register_from, report, spawn, stamp, state_of, tables_agree, with_leases, with_ttl,
+    LEASE, Replica, acquire, form, from_drone, heartbeat, key, key_named, list, listed, listed_backend,
+    plain, register, register_from, report, spawn, stamp, state_of, tables_agree, with_leases, with_ttl,
 };
 use holdfast_keys::page_number;
 use holdfast_keys::{
@@ -214,7 +214,7 @@ impl Leader {
 
     /// `None` if the key is free.
     fn left_ms(&self, held: &RenewKey) -> Option<u64> {
-        self.replica.view().key("", &held.id).unwrap().map(|key| key.expires_at_ms - self.now_ms)
+        self.replica.view().key(key_named(&held.id)).unwrap().map(|key| key.expires_at_ms - self.now_ms)
     }
 
     /// Token and expiry of each held key.

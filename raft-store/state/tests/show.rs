@@ -75,7 +75,7 @@ pub fn show_backend(id: &[u8], backend: &BackendRecord) -> String {
     let mut out = format!(
         "{} key={} drone={} token={} {}",
         String::from_utf8_lossy(id),
-        show_pair(&row_keys::pair(&backend.key.namespace, &backend.key.name)),
+        show_pair(&row_keys::key(backend.key.as_name())),
         backend.drone.name,
         backend.token,
         history.join(" ")

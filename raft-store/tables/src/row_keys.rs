@@ -1,5 +1,7 @@
 //! Builds and parses the row keys of each table.
 
+use holdfast_types::KeyName;
+
 pub const FORMAT: &[u8] = b"format";
 /// The row with the index of the entry that last raised the format level, as a `u64`.
 pub const FORMAT_SINCE: &[u8] = b"format_since";
@@ -29,7 +31,16 @@ pub fn host(subdomain: &str, cluster: &str) -> Vec<u8> {
     format!("{subdomain}.{name}").to_ascii_lowercase().into_bytes()
 }
 
-/// `{a}\0{b}`, for `keys` (namespace, name), `drone_names` and `lost_drones` (cluster, name).
+/// Builds `{namespace}\0{name}`, the row key of a key in `keys` and in the other tables about keys.
+pub fn key(key: KeyName) -> Vec<u8> {
+    pair(key.namespace, key.name)
+}
+
+pub fn split_key(row: &[u8]) -> Option<KeyName<'_>> {
+    split_pair(row).map(|(namespace, name)| KeyName { namespace, name })
+}
+
+/// `{a}\0{b}`, for example for `drone_names` and `lost_drones` (cluster, name).
 pub fn pair(a: &str, b: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(a.len() + b.len() + 1);
     key.extend_from_slice(a.as_bytes());
@@ -59,14 +70,14 @@ pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8
 }
 
 /// Parses a [`due_start`] key into the template and the key's namespace and name.
-pub fn split_due_start(entry: &[u8]) -> Option<(&str, (&str, &str))> {
+pub fn split_due_start(entry: &[u8]) -> Option<(&str, KeyName<'_>)> {
     let (template, rest) = entry.split_at(entry.iter().position(|byte| *byte == 0)?);
-    Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
+    Some((std::str::from_utf8(template).ok()?, split_key(rest.get(17..)?)?))
 }
 
 /// Builds a row key of `key_revocations`. A `user` or `issuer` of `None` stands for all.
-pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
-    let mut key = pair(namespace, name);
+pub fn key_revocation(name: KeyName, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
+    let mut key = key(name);
     if let Some(issuer) = issuer {
         key.extend_from_slice(&[0, 0]);
         key.extend_from_slice(issuer.as_bytes());

@@ -91,6 +91,5 @@ pub fn text(bytes: Vec<u8>) -> Result<String, StateError> {
 
 /// Parses a row key `{namespace}\0{name}` into a key without a tag.
 pub fn key_of(row: impl AsRef<[u8]>) -> Result<KeyConfig, StateError> {
-    let (namespace, name) = row_keys::split_pair(row.as_ref()).ok_or_else(|| damaged("the name of a key"))?;
-    Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
+    Ok(row_keys::split_key(row.as_ref()).ok_or_else(|| damaged("the name of a key"))?.with_tag(""))
 }

@@ -1,7 +1,7 @@
 //! Finds the key, template and drone of each failure that a proxy reports, and whether its cause persists.
 
 use crate::fleet::failed_visits::{FailingKey, KeyFault};
-use crate::fleet::visited_keys::KeyName;
+use crate::fleet::visited_keys::OwnedKey;
 use crate::reach::printable;
 use crate::secrets::key_url::KeyToken;
 use holdfast_api::delivery::{BlockedPath, DeliveryFailure, DeliveryStep};
@@ -48,7 +48,7 @@ impl SuspectPath {
 pub struct VisitEvidence {
     pub keys: Vec<FailingKey>,
     /// The failing keys, plus keys whose failures are too brief or too old to be reported.
-    pub unserved: BTreeSet<KeyName>,
+    pub unserved: BTreeSet<OwnedKey>,
     pub suspects: BTreeSet<SuspectPath>,
 }
 
@@ -87,7 +87,7 @@ impl VisitEvidence {
         let Some((key, template)) = key_and_template(view, now_ms, &failure.target)? else { return Ok(()) };
         let Some(current) = view.template(&template)? else { return Ok(()) };
         if !is_same_cluster(&current.template.cluster, &proxy.cluster)
-            || view.key_rules(&key.namespace, &key.name)?.is_suspended
+            || view.key_rules(key.as_name())?.is_suspended
         {
             return Ok(());
         }

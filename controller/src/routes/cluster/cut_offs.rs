@@ -66,7 +66,7 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     while steps.len() < NAMED_MAX {
         let page = view.files_from(&start, None, LIST_LIMIT_MAX)?;
         let Some((last, _)) = page.last() else { break };
-        start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
+        start = row_keys::after(row_keys::key(last.as_name()));
         for (key, record) in page.into_iter().filter(|(_, record)| !record.is_deleted()) {
             if steps.len() < NAMED_MAX && is_shared(view, &key, record)? {
                 steps.push(format!(

@@ -21,6 +21,7 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_api::names::check_name;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_state::files::{CheckpointAction, FileReads};
+use holdfast_types::KeyName;
 
 pub fn routes() -> Vec<Route> {
     let post =
@@ -53,7 +54,7 @@ pub fn routes() -> Vec<Route> {
 async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
     let FilesRequest { name, namespace, checkpoint, give_to, .. } =
         super::read_request(&write, &["checkpoint", "give_to"])?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &key).await?;
     match (checkpoint, give_to) {
         (Some(_), Some(_)) => Err(Failure::invalid("give_to", "cannot be given together with checkpoint")),
@@ -120,7 +121,7 @@ async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 
 async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
     let FilesRequest { name, namespace, checkpoint, .. } = super::read_request(&write, &["checkpoint"])?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
     // Also accept a save id, since a save that was requested without a name is kept under its id.
@@ -138,9 +139,9 @@ async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<
 
 async fn copy(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
     let CopyFiles { name, namespace, to, save, checkpoint, .. } = write.json()?;
-    let from = key_of(&name, &namespace)?;
+    let from = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &from).await?;
-    let to = key_of(&to, &namespace).map_err(|failure| {
+    let to = key_of(KeyName { namespace: &namespace, name: &to }).map_err(|failure| {
         Failure::invalid("to", format!("must be the name of a key: {}", failure.message))
     })?;
     let choice = SaveChoice::of(save, checkpoint, None)?;

@@ -10,12 +10,12 @@ use crate::http::responses::scan;
 use crate::routes::keys::check_key;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::KeyConfig;
 use holdfast_api::code::is_code_key;
 use holdfast_api::files::check_store;
 use holdfast_api::files_copies::{FilesStatus, KeyHead, KeyHeads, MOVED_KEYS_MAX, MoveFiles, MovedFiles};
 use holdfast_api::schemas::of_type;
 use holdfast_state::files::CopyReads;
+use holdfast_types::KeyName;
 use utoipa::openapi::Type;
 
 pub fn routes() -> Vec<Route> {
@@ -61,11 +61,7 @@ async fn heads(State(app): State<App>, query: QueryArgs) -> Result<Json<KeyHeads
     let limit = query.limit()?;
     let after = query.cursor()?.map(|cursor| {
         let (namespace, name) = cursor.split_once('\0').ok_or_else(bad_cursor)?;
-        Ok::<_, Failure>(KeyConfig {
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            tag: String::new(),
-        })
+        Ok::<_, Failure>(KeyName { namespace, name }.with_tag(""))
     });
     let after = after.transpose()?;
     let view = app.read(query.consistency()?).await?.view;
@@ -101,6 +97,6 @@ async fn move_files(
         return Err(Failure::invalid("keys", why));
     }
     let mut ordinary = request.keys.iter().filter(|key| !is_code_key(&key.namespace, &key.name));
-    ordinary.try_for_each(|key| check_key(&key.name, &key.namespace))?;
+    ordinary.try_for_each(|key| check_key(KeyName { namespace: &key.namespace, name: &key.name }))?;
     Ok(Json(MovedFiles { problems: moves::move_files(&app, &request).await? }))
 }

@@ -31,6 +31,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::FileReads;
+use holdfast_types::KeyName;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -215,7 +216,7 @@ async fn replace_by_drone(
 ) -> Result<Json<FilesInfo>, Failure> {
     let FilesRequest { name, namespace, save, store, checkpoint, at, restart, .. } =
         super::read_request(&write, &["save", "store", "checkpoint", "at", "restart"])?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &key).await?;
     let choice = SaveChoice::of(save, checkpoint, at)?;
     if kind == SaveKind::Delete && restart {
@@ -271,7 +272,7 @@ pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
 async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesImport>, Failure> {
     let FilesRequest { name, namespace, store, restart, .. } =
         super::read_request(&write, &["store", "restart"])?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
     let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
     let cluster_id = app.cluster().await?.cluster_id.clone();
@@ -314,7 +315,7 @@ async fn stop_and_reserve(
 
 async fn commit(State(app): State<App>, write: Write) -> Result<Json<FilesInfo>, Failure> {
     let request: FilesCommit = write.json()?;
-    let key = key_of(&request.name, &request.namespace)?;
+    let key = key_of(KeyName { namespace: &request.namespace, name: &request.name })?;
     check_store("store", &request.store)?;
     if !matches!(request.save.kind, SaveKind::Import | SaveKind::Restore) {
         return Err(Failure::invalid("save.kind", "must be import or restore"));

@@ -1,6 +1,6 @@
 //! Routes that set and delete a key's alarm.
 
-use super::{check_files_owner, check_key, check_start_fields};
+use super::{check_files_owner, check_start_fields, key_in_body};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{Clients, Write};
@@ -11,9 +11,9 @@ use crate::http::responses::{Replayable, Updated, update};
 use crate::starts::alarms::{describe, resolve};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName, Permission};
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_keys::KeyReads;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::backends::BackendReads;
@@ -71,7 +71,7 @@ async fn wake(
     let key = request.key();
     let time = request.time();
     let template = request.template;
-    check_start_fields(&key.name, &key.namespace, &key.tag, &template)?;
+    check_start_fields(&key, &template)?;
     caller.check_namespace(&key.namespace)?;
     caller.check_start(&app, &template).await?;
     let point = app.read(Consistency::Linearizable).await?;
@@ -84,11 +84,11 @@ async fn wake(
         let problem = format!(r#"{template:?} does not allow alarms; store it with allow: ["alarm"]"#);
         return Err(Failure::invalid("template", problem));
     }
-    let earlier = point.view.alarm(&key.namespace, &key.name)?;
+    let earlier = point.view.alarm(key.as_name())?;
     if earlier.as_ref().is_some_and(|alarm| !caller.may_use(Some(&alarm.template))) {
         return Err(belongs_to_another());
     }
-    if let Some(held) = point.view.key(&key.namespace, &key.name)? {
+    if let Some(held) = point.view.key(key.as_name())? {
         let holder = held.backend_id().map_or(Ok(None), |id| point.view.backend(id))?;
         if !caller.may_use(holder.as_ref().and_then(|backend| backend.template_name())) {
             return Err(belongs_to_another());
@@ -112,8 +112,7 @@ async fn wake(
 }
 
 async fn cancel(State(app): State<App>, caller: Caller, write: Write) -> Updated {
-    let KeyName { name, namespace } = write.json()?;
-    check_key(&name, &namespace)?;
+    let KeyConfig { namespace, name, .. } = key_in_body(&write)?;
     caller.check_namespace(&namespace)?;
     let templates = caller.templates().map(<[_]>::to_vec);
     update(&app, Command::Alarm(AlarmCommand::Cancel { namespace, name, templates }), write).await

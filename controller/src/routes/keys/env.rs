@@ -1,6 +1,6 @@
 //! Routes for a key's environment variables. A backend gets those that its template's `key_env` names.
 
-use super::{check_key, check_key_access, named_key};
+use super::{check_key_access, key_of, named_key};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::args::{QueryArgs, Write};
@@ -10,7 +10,6 @@ use crate::http::operation::{Operation, Route, UPDATED};
 use crate::http::responses::{Updated, update};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::KeyConfig;
 use holdfast_api::http::DrainResult;
 use holdfast_api::key_settings::{ChangeKeyEnv, KeyEnv, check_variable};
 use holdfast_state::entry::Refusal;
@@ -18,6 +17,7 @@ use holdfast_state::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySett
 use holdfast_state::log::Command;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyName;
 
 const PATH: &str = "/ctrl/key/env";
 const OTHER_TEMPLATE: &str = "`KeyHeld`: the key belongs to a template that a restricted token may not use.";
@@ -49,7 +49,7 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let key = named_key(&caller, &query)?;
     let view = app.read(query.consistency()?).await?.view;
     check_key_access(&view, &caller, &key)?;
-    let stored = view.key_settings(&key.namespace, &key.name)?.env.into_iter();
+    let stored = view.key_settings(key.as_name())?.env.into_iter();
     let env = stored.map(|(name, value)| (name, (!caller.hides_secrets).then_some(value))).collect();
     Ok(Json(KeyEnv { env }))
 }
@@ -68,7 +68,7 @@ fn listed<R: ReadState>(
 
 async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let ChangeKeyEnv { name, namespace, env: changes, .. } = write.json()?;
-    check_key(&name, &namespace)?;
+    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     for (variable, value) in &changes {
         check_variable("env", variable)?;
         if value.as_ref().is_some_and(|value| value.contains('\0')) {
@@ -82,7 +82,6 @@ async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated
     if changes.values().flatten().map(String::len).sum::<usize>() > KEY_ENV_BYTES_MAX {
         return Err(Refusal::TooMuchForKey(format!("{KEY_ENV_BYTES_MAX} bytes of variables")).into());
     }
-    let key = KeyConfig { name, namespace, tag: String::new() };
     let view = app.read(Consistency::Linearizable).await?.view;
     check_key_access(&view, &caller, &key)?;
     if let Some(templates) = caller.templates() {
@@ -92,6 +91,6 @@ async fn change(State(app): State<App>, caller: Caller, write: Write) -> Updated
             return Err(Failure::forbidden(message));
         }
     }
-    let command = KeySettingsCommand::ChangeEnv { namespace: key.namespace, name: key.name, changes };
+    let command = KeySettingsCommand::ChangeEnv { namespace, name, changes };
     update(&app, Command::KeySettings(Box::new(command)), write).await
 }

@@ -28,6 +28,7 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::{BackendReads, BackendRecord, Demand, DroneReads, DroneRecord};
 use holdfast_state::templates::VersionReads;
+use holdfast_types::KeyName;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -171,12 +172,13 @@ async fn wait_until_ready(app: &App, id: &str) -> Result<BackendRecord, Failure>
 
 async fn start(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<ExecStarted>, Failure> {
     let request: ExecRequest = write.json()?;
-    check_key(&request.name, &request.namespace)?;
+    let key = KeyName { namespace: &request.namespace, name: &request.name };
+    check_key(key)?;
     request.check_command()?;
     caller.check_namespace(&request.namespace)?;
     let _slot = app.open.waiting_connects.take()?;
     let view = app.read(Consistency::Linearizable).await?.view;
-    let held = view.key(&request.namespace, &request.name)?;
+    let held = view.key(key)?;
     let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else {
         return Err(Failure::not_found("no backend of the key is running; start one from its template"));
     };

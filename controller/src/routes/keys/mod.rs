@@ -23,7 +23,7 @@ use crate::routes::backends;
 use crate::starts::alarms::shown_alarm;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
+use holdfast_api::http::{DrainResult, KeyInfo, KeyPage, KeyStatus};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::templates::StartedFrom;
@@ -40,6 +40,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::StartFilesReads;
 use holdfast_state::templates::{KeyVersionReads, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyName;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
@@ -98,7 +99,7 @@ fn remaining_ms(until_ms: u64, now_ms: u64) -> i64 {
 pub fn routes() -> Vec<Route> {
     let renewal = |path, id, summary| {
         Operation::post(path, id, summary)
-            .body::<KeyName>()
+            .body::<holdfast_api::http::KeyName>()
             .answers::<DrainResult>(UPDATED)
             .recorded()
             .refuses(
@@ -221,7 +222,12 @@ pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, 
 
 fn key_in_query(query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
-    key_of(name, query.text("namespace")?.unwrap_or_default())
+    key_of(KeyName { name, namespace: query.text("namespace")?.unwrap_or_default() })
+}
+
+pub fn key_in_body(write: &Write) -> Result<KeyConfig, Failure> {
+    let holdfast_api::http::KeyName { name, namespace } = write.json()?;
+    key_of(KeyName { namespace: &namespace, name: &name })
 }
 
 /// Parses the key in the query, and checks that the caller may use its namespace.
@@ -232,12 +238,12 @@ pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failur
 }
 
 /// Validates a key's name and namespace, and returns the key without a tag.
-pub fn key_of(name: &str, namespace: &str) -> Result<KeyConfig, Failure> {
-    check_key(name, namespace)?;
-    Ok(KeyConfig { name: name.to_owned(), namespace: namespace.to_owned(), tag: String::new() })
+pub fn key_of(key: KeyName) -> Result<KeyConfig, Failure> {
+    check_key(key)?;
+    Ok(key.with_tag(""))
 }
 
-pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
+pub fn check_key(KeyName { namespace, name }: KeyName) -> Result<(), Failure> {
     if name.is_empty() {
         return Err(Failure::invalid("name", "must not be empty"));
     }
@@ -247,9 +253,9 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
 }
 
 /// Validates the key and the template of a request that starts the key, at once or later.
-pub fn check_start_fields(name: &str, namespace: &str, tag: &str, template: &str) -> Result<(), Failure> {
-    check_key(name, namespace)?;
-    check_text("tag", tag, KEY_TAG_BYTES_MAX)?;
+pub fn check_start_fields(key: &KeyConfig, template: &str) -> Result<(), Failure> {
+    check_key(key.as_name())?;
+    check_text("tag", &key.tag, KEY_TAG_BYTES_MAX)?;
     Ok(check_name("template", template)?)
 }
 
@@ -263,9 +269,8 @@ pub fn check_key_access<R: ReadState>(
     if caller.templates().is_none() {
         return Ok(());
     }
-    let KeyConfig { namespace, name, .. } = key;
     let mut templates = Vec::new();
-    templates.extend(view.key(namespace, name)?.filter(|held| held.backend_id().is_none()).map(|_| None));
+    templates.extend(view.key(key.as_name())?.filter(|held| held.backend_id().is_none()).map(|_| None));
     templates.extend(view.last_backend(key)?.map(|(_, last)| last.template.map(|from| from.name)));
     let files = view.files(key)?.filter(|files| !files.is_deleted());
     templates.extend(files.and_then(|files| files.checkpoints.template).map(Some));
@@ -278,10 +283,9 @@ pub fn check_key_access<R: ReadState>(
 
 /// Returns the templates from which the key's keep-running rule, alarm and host names start it.
 pub fn starting_templates<R: ReadState>(view: &View<R>, key: &KeyConfig) -> Result<Vec<String>, StateError> {
-    let KeyConfig { namespace, name, .. } = key;
-    let mut templates = Vec::from_iter(view.key_rules(namespace, name)?.keep.map(|keep| keep.template));
-    templates.extend(view.alarm(namespace, name)?.map(|alarm| alarm.template));
-    for host in view.key_settings(namespace, name)?.hosts {
+    let mut templates = Vec::from_iter(view.key_rules(key.as_name())?.keep.map(|keep| keep.template));
+    templates.extend(view.alarm(key.as_name())?.map(|alarm| alarm.template));
+    for host in view.key_settings(key.as_name())?.hosts {
         templates.extend(view.host(&host)?.map(|host| host.template));
     }
     Ok(templates)
@@ -302,15 +306,15 @@ pub fn check_files_owner<R: ReadState>(
 }
 
 async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
-    let KeyConfig { namespace, name, .. } = named_key(&caller, &query)?;
+    let key = named_key(&caller, &query)?;
     let point = app.read(query.consistency()?).await?;
-    let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
+    let record = point.view.key(key.as_name())?.ok_or(Refusal::NoSuchKey)?;
     if caller.is_for_locks() && record.backend_id().is_some() {
         return Err(Caller::no_backends());
     }
     let alarm =
-        shown_alarm(&point.view, &namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
-    let key = NamedKey { namespace, name, record };
+        shown_alarm(&point.view, key.as_name())?.filter(|alarm| caller.may_use(Some(&alarm.template)));
+    let key = NamedKey { namespace: key.namespace, name: key.name, record };
     let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
     if !caller.may_use(row.template.as_deref()) {
         return Err(Refusal::NoSuchKey.into());
@@ -328,9 +332,9 @@ async fn status(
     let drones = app.drone_list().await?;
     let status = scan(move || {
         let view = &point.view;
-        let held = view.key(&key.namespace, &key.name)?;
-        let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
-        let alarm = shown_alarm(view, &key.namespace, &key.name)?;
+        let held = view.key(key.as_name())?;
+        let kept = view.key_rules(key.as_name())?.keep.map(|keep| keep.template);
+        let alarm = shown_alarm(view, key.as_name())?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
         // The reason that a key is down may name its holder, last backend, alarm or template, so check each.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
@@ -360,8 +364,7 @@ async fn status(
 }
 
 async fn set_renewal(State(app): State<App>, write: Write, allow: bool) -> Updated {
-    let KeyName { name, namespace } = write.json()?;
-    check_key(&name, &namespace)?;
+    let KeyConfig { namespace, name, .. } = key_in_body(&write)?;
     update(&app, Command::SetAllowRenew { namespace, name, allow }, write).await
 }
 

@@ -1,6 +1,6 @@
 //! Routes that keep a key running, and that issue and revoke its URLs.
 
-use super::{check_files_owner, check_key, check_start_fields, key_of};
+use super::{check_files_owner, check_key, check_start_fields, key_in_body};
 use crate::app::{App, Consistency};
 use crate::connect::{check_user, issue_key_url};
 use crate::drones::schedule::DroneList;
@@ -14,7 +14,7 @@ use crate::http::responses::{Updated, scan, started_from, update};
 use crate::routes::backends::connect::check_numbers;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{DrainResult, KeyName};
+use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_name;
 use holdfast_api::schemas::TemplateName;
 use holdfast_api::templates::{
@@ -29,6 +29,7 @@ use holdfast_state::kept::{KeptReads, KeyRules};
 use holdfast_state::log::Command;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 use utoipa::PartialSchema;
 
 pub fn routes() -> Vec<Route> {
@@ -48,7 +49,7 @@ pub fn routes() -> Vec<Route> {
             .serve(Users::Admins, keep),
         change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
             .about("Also deletes the key's alarm if that is due.")
-            .body::<KeyName>()
+            .body::<holdfast_api::http::KeyName>()
             .serve(Users::Admins, unkeep),
         Operation::post("/ctrl/key/url", "createKeyUrl", "Get a key URL without starting its key")
             .about("Nothing is stored, so it is safe to retry.")
@@ -77,7 +78,8 @@ pub fn routes() -> Vec<Route> {
 async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<KeyUrlInfo>, Failure> {
     let request: KeyUrlRequest = write.json()?;
     check_numbers(&request.auth, &write)?;
-    check_start_fields(&request.name, &request.namespace, &request.tag, &request.template)?;
+    let key = KeyName { namespace: &request.namespace, name: &request.name };
+    check_start_fields(&key.with_tag(&request.tag), &request.template)?;
     caller.check_namespace(&request.namespace)?;
     caller.check_start(&app, &request.template).await?;
     issue_key_url(&app, request, caller.digest()).await.map(Json)
@@ -85,21 +87,21 @@ async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result
 
 async fn keep(State(app): State<App>, write: Write) -> Updated {
     let KeepKey { name, namespace, tag, template } = write.json()?;
-    check_start_fields(&name, &namespace, &tag, &template)?;
     let key = KeyConfig { name, namespace, tag };
+    check_start_fields(&key, &template)?;
     check_files_owner(&app.read(Consistency::Linearizable).await?.view, &key, &template)?;
     update(&app, Command::Keep { key, template: Some(template) }, write).await
 }
 
 async fn unkeep(State(app): State<App>, write: Write) -> Updated {
-    let KeyName { name, namespace } = write.json()?;
-    let key = key_of(&name, &namespace)?;
+    let key = key_in_body(&write)?;
     update(&app, Command::Keep { key, template: None }, write).await
 }
 
 async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated {
     let RevokeKeyTokens { name, namespace, user, .. } = write.json()?;
-    check_key(&name, &namespace)?;
+    let key = KeyName { namespace: &namespace, name: &name };
+    check_key(key)?;
     user.as_deref().map_or(Ok(()), check_user)?;
     caller.check_namespace(&namespace)?;
     let connector = caller.token().filter(|token| token.grant.role != AccessRole::Admin);
@@ -107,7 +109,7 @@ async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated
     let view = app.read(Consistency::Linearizable).await?.view;
     // Skip this check for callers restricted to templates: a backend with a static token has no template.
     if caller.may_use(None)
-        && let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
+        && let Some(id) = view.key(key)?.as_ref().and_then(KeyRecord::backend_id)
         && view
             .backend(id)?
             .is_some_and(|backend| backend.access.static_token.is_some() && !backend.is_ending())
@@ -125,7 +127,7 @@ fn info(
     key: KeyConfig,
     rules: KeyRules,
 ) -> Result<KeptKeyInfo, StateError> {
-    let held = view.key(&key.namespace, &key.name)?;
+    let held = view.key(key.as_name())?;
     let backend = match held.as_ref().and_then(KeyRecord::backend_id) {
         Some(id) => view.backend(id)?.map(|backend| KeptBackend {
             id: id.to_owned(),

@@ -50,10 +50,10 @@ async fn stop(
     let _slots = app.connects.begin(clients)?;
     let _waiting = app.open.waiting_connects.take()?;
     let StopKey { name, namespace, token, wait_ms } = write.json()?;
-    check_key(&name, &namespace)?;
-    caller.check_namespace(&namespace)?;
-    let deadline = Instant::now() + Duration::from_millis(waited.attempt_wait_ms(wait_ms.unwrap_or(0)));
     let held = LockToken { namespace, name, token };
+    check_key(held.as_name())?;
+    caller.check_namespace(&held.namespace)?;
+    let deadline = Instant::now() + Duration::from_millis(waited.attempt_wait_ms(wait_ms.unwrap_or(0)));
     let updated = request_stop(&app, &caller, &held).await?;
     if updated {
         // The stop is already committed, so report `OutcomeUnknown` instead of a "nothing was done" error.
@@ -71,7 +71,7 @@ async fn stop(
 
 /// Asks the holder of `held.token` to stop. Returns false if that token does not hold the key.
 async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
-    let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
+    let key = app.read(Consistency::Linearizable).await?.view.key(held.as_name())?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
     let Some(id) = key.backend_id() else {
         caller.check_template(None)?;
@@ -94,7 +94,7 @@ async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bo
 async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
     let LockToken { namespace, name, token } = held;
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
-    while app.store.local().view.key(namespace, name)?.is_some_and(|key| key.token == *token) {
+    while app.store.local().view.key(held.as_name())?.is_some_and(|key| key.token == *token) {
         tokio::select! {
             () = freed.changed() => {}
             () = sleep_until(deadline) => {

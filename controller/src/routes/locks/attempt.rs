@@ -11,6 +11,7 @@ use holdfast_keys::{Lock, Withdrawal};
 use holdfast_raft_store::{Answer, NextClaim, ProposeError, ProposedClaim};
 use holdfast_state::entry::{Idempotency, Outcome};
 use holdfast_state::log::{Command, Proposal};
+use holdfast_types::KeyName;
 use sha2::{Digest, Sha256};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -20,8 +21,8 @@ use tokio::time::{Instant, sleep};
 const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
 
 /// Hashes a caller's `id` with the key into the id of a lock request, which is unique across namespaces.
-pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
-    let digest = Sha256::digest([namespace.as_bytes(), name.as_bytes(), id].join(&0));
+pub fn claim_id(key: KeyName, id: &[u8]) -> u128 {
+    let digest = Sha256::digest([key.namespace.as_bytes(), key.name.as_bytes(), id].join(&0));
     digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
 }
 
@@ -31,7 +32,7 @@ pub fn claim_proposal(
     is_managed: bool,
     mut idempotency: Option<Idempotency>,
 ) -> Proposal {
-    let id = |id: &[u8]| claim_id(&lock.key.namespace, &lock.key.name, id);
+    let id = |id: &[u8]| claim_id(lock.key.as_name(), id);
     let claim = match (claim, &idempotency) {
         (Some(claim), _) => {
             idempotency = None;

@@ -54,8 +54,7 @@ async fn holders(
         let level = point.view.format_level()?;
         // Each past holder has two events, and the current holder has one.
         let limit = 2 * HOLDERS_MAX + 1;
-        let events =
-            point.view.last_events_of_key(&key.namespace, &key.name, limit, KEY_EVENTS_KEPT_DEFAULT)?;
+        let events = point.view.last_events_of_key(key.as_name(), limit, KEY_EVENTS_KEPT_DEFAULT)?;
         let locks = ended_locks(&events).take(HOLDERS_MAX);
         let shown = locks.map(|lock| {
             let lease = cluster.lock_lease(Some(lock.ttl_ms), level).unwrap_or(cluster.lease);
@@ -73,5 +72,5 @@ async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let others = app.store.status().members.into_iter().filter(|member| member.id != app.store.id());
     let asked = others.map(|member| app.ask_member::<u64>(member.id, message.clone(), COUNT_TIMEOUT));
     let counts = join_all(asked).await.into_iter().flatten();
-    counts.fold(app.turns.count(&key.namespace, &key.name), u64::saturating_add)
+    counts.fold(app.turns.count(key.as_name()), u64::saturating_add)
 }

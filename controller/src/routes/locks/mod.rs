@@ -37,6 +37,7 @@ use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
 use holdfast_tables::ClusterRecord;
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
+use holdfast_types::KeyName;
 use queue::{LockWait, looks_held};
 use std::time::Duration;
 
@@ -185,8 +186,8 @@ async fn begin(
 fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let view = app.store.local().view;
     Ok(view.files(key)?.is_some_and(|files| !files.is_deleted())
-        || view.alarm(&key.namespace, &key.name)?.is_some()
-        || !view.key_settings(&key.namespace, &key.name)?.hosts.is_empty())
+        || view.alarm(key.as_name())?.is_some()
+        || !view.key_settings(key.as_name())?.hosts.is_empty())
 }
 
 fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
@@ -207,7 +208,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
     // On a follower, which may not have applied the lock's last release, a call that cannot queue must try.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
-    is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
+    is_unsure || (app.turns.count(key.as_name()) == 0 && !looks_held(app, key))
 }
 
 /// Proposes the claim, queueing while the key is held. Only a log entry can refuse the request, since the
@@ -276,7 +277,7 @@ pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
 }
 
 fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Result<LockToken, Failure> {
-    check_key(&name, &namespace)?;
+    check_key(KeyName { namespace: &namespace, name: &name })?;
     caller.check_namespace(&namespace)?;
     Ok(LockToken { namespace, name, token })
 }
@@ -335,9 +336,10 @@ async fn withdraw(
     write: Write,
 ) -> Result<Json<ReleaseResult>, Failure> {
     let WithdrawClaim { name, namespace, claim } = write.json()?;
-    check_key(&name, &namespace)?;
+    let key = KeyName { namespace: &namespace, name: &name };
+    check_key(key)?;
     caller.check_namespace(&namespace)?;
-    let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
+    let what = Withdrawal::Claim(claim_id(key, claim.as_bytes()));
     free(&app, Command::Withdraw { namespace, name, what }).await.map(Json)
 }
 

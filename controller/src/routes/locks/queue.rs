@@ -105,13 +105,13 @@ pub async fn wait_here(
 /// Returns true if the key is held in the local state, which may be stale.
 pub fn looks_held(app: &App, key: &KeyConfig) -> bool {
     let local = app.store.local();
-    matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.expires_at_ms > local.now_ms)
+    matches!(local.view.key(key.as_name()), Ok(Some(held)) if held.expires_at_ms > local.now_ms)
 }
 
 /// Returns true if the local state shows that another attempt of this request acquired the key.
 fn has_acquired(app: &App, key: &KeyConfig, Proposal { command, idempotency }: &Proposal) -> bool {
     let local = app.store.local();
-    let is_claimed = matches!((command.claim(), local.view.key(&key.namespace, &key.name)),
+    let is_claimed = matches!((command.claim(), local.view.key(key.as_name())),
         (Some((_, claim, _)), Ok(Some(held))) if held.is_claimed_by(claim, local.now_ms));
     is_claimed
         || idempotency.as_ref().is_some_and(|idempotency| {

@@ -17,6 +17,7 @@ use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
 use holdfast_keys::{Grant, LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::log::{Command, RenewalPlan};
+use holdfast_types::KeyName;
 use std::collections::BTreeMap;
 
 /// Maximum concurrent renewals of single locks, which are needed for locks in another renewal round.
@@ -44,7 +45,8 @@ async fn renew_round(
     let RenewLocks { round, namespace, mut keys } = request;
     caller.check_namespace(&namespace)?;
     let formed = app.cluster().await?.lease;
-    let client = LockClient { id: claim_id(&namespace, "", round.as_bytes()), namespace };
+    let id = claim_id(KeyName { namespace: &namespace, name: "" }, round.as_bytes());
+    let client = LockClient { id, namespace };
     // Deduplicate the locks, so that repeating one does not cost extra log entries.
     keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
     keys.dedup();
@@ -81,8 +83,8 @@ fn check(RenewLocks { round, namespace, keys }: &RenewLocks) -> Result<(), Failu
         );
         return Err(Failure::invalid("keys", problem));
     }
-    check_key("any", namespace)?;
-    keys.iter().try_for_each(|key| check_key(&key.name, ""))
+    check_key(KeyName { namespace, name: "any" })?;
+    keys.iter().try_for_each(|key| check_key(KeyName { namespace: "", name: &key.name }))
 }
 
 async fn renew_together(

@@ -36,7 +36,25 @@ pub struct KeyConfig {
     pub tag: String,
 }
 
+/// The namespace and the name that together identify a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct KeyName<'a> {
+    pub namespace: &'a str,
+    pub name: &'a str,
+}
+
+impl KeyName<'_> {
+    pub fn with_tag(self, tag: impl Into<String>) -> KeyConfig {
+        KeyConfig { namespace: self.namespace.to_owned(), name: self.name.to_owned(), tag: tag.into() }
+    }
+}
+
 impl KeyConfig {
+    #[doc(hidden)]
+    pub fn as_name(&self) -> KeyName<'_> {
+        KeyName { namespace: &self.namespace, name: &self.name }
+    }
+
     pub fn check(&self) -> Result<(), FieldError> {
         if self.name.is_empty() {
             return Err(FieldError::new("key.name", "must not be empty"));

@@ -43,7 +43,7 @@ pub use build::Build;
 pub use condition::{DroneCondition, FilesCondition};
 pub use controller_url::{AccessToken, ControllerUrl};
 pub use field_error::FieldError;
-pub use key::KeyConfig;
+pub use key::{KeyConfig, KeyName};
 pub use lease::{Deadlines, LeaseConfig};
 pub use offer::{Labels, Offer};
 pub use pending::PendingRequests;

@@ -15,7 +15,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns the log index of the key's last deletion, or 0 once that revocation is swept. Backends with a
     /// lower fencing token belonged to the deleted key.
     fn deleted_at_index(&self, key: &KeyConfig) -> Result<u64, StateError> {
-        let row = row_keys::key_revocation(&key.namespace, &key.name, None, None);
+        let row = row_keys::key_revocation(key.as_name(), None, None);
         Ok(self.key_revocation(&row)?.map_or(0, |revocation| revocation.deleted_at_index))
     }
 
@@ -49,7 +49,7 @@ fn revocations_of(
     let by_issuer = (counts.issuer_revocations > 0 && issuer.is_some()).then_some(issuer);
     for by in by_admin.into_iter().chain(by_issuer) {
         for of in std::iter::once(None).chain(user.map(Some)) {
-            let row = row_keys::key_revocation(&key.namespace, &key.name, of, by);
+            let row = row_keys::key_revocation(key.as_name(), of, by);
             found.extend(view.key_revocation(&row)?);
         }
     }

@@ -10,16 +10,16 @@ use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::KeyReads;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_OUTPUT;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::KeyName;
 
 pub(crate) fn revoke_key_tokens(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     user: Option<&str>,
     issuer: Option<&str>,
     closes: bool,
 ) -> CommandResult<Changed> {
-    let row = row_keys::key_revocation(namespace, name, user, issuer);
+    let row = row_keys::key_revocation(key, user, issuer);
     let earlier = if let Some(earlier) = cx.view().key_revocation(&row)? {
         cx.txn.delete(Table::KeyRevocationEnds, row_keys::timed(earlier.forget_at_ms, &row));
         earlier
@@ -34,8 +34,8 @@ pub(crate) fn revoke_key_tokens(
 }
 
 /// Marks the revocation that this entry wrote as a key deletion, which hides the key's earlier output.
-pub(crate) fn remember_deletion(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
-    let row = row_keys::key_revocation(namespace, name, None, None);
+pub(crate) fn remember_deletion(cx: &mut Context, key: KeyName) -> Result<(), StateError> {
+    let row = row_keys::key_revocation(key, None, None);
     let revocation = cx.view().key_revocation(&row)?;
     if cx.format_level >= FORMAT_LEVEL_KEY_OUTPUT
         && let Some(revocation) = revocation
@@ -102,7 +102,7 @@ pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> 
         // Keep the revocation while a backend that predates it holds the key: a connection token can be valid
         // for a year, and a connection can stay open indefinitely. Neither outlives its backend, and a
         // revoked token cannot reach a backend that started after the revocation.
-        if cx.view().key_row(namespace, name)?.is_some_and(|key| key.token < revocation.index) {
+        if cx.view().key_row(KeyName { namespace, name })?.is_some_and(|key| key.token < revocation.index) {
             put_key_revocation(cx, row.into_bytes(), revocation);
         } else {
             return_revocation_quota(cx, revocation.issuer.as_deref())?;

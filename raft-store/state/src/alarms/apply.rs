@@ -9,24 +9,25 @@ use super::writes::replace_alarm;
 use crate::entry::{Changed, CommandResult, Context, Refusal};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_tables::StateError;
-use holdfast_types::KeyConfig;
+use holdfast_types::KeyName;
 
 pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> CommandResult<Changed> {
     match command {
         AlarmCommand::Wake { key, template, at_ms } => {
-            let rules = cx.view().key_rules(&key.namespace, &key.name)?;
+            let rules = cx.view().key_rules(key.as_name())?;
             if rules.operators_keep().is_some_and(|keep| keep.template != *template || keep.tag != key.tag) {
                 return Err(Refusal::Kept.into());
             }
             wake_key(cx, key, template, *at_ms)
         }
         AlarmCommand::Cancel { namespace, name, templates } => {
+            let key = KeyName { namespace, name };
             let may_use = |template: &String| templates.as_ref().is_none_or(|it| it.contains(template));
-            let was_unsaved = cancel_unsaved_alarm(cx, namespace, name, may_use)?;
-            if cx.view().alarm(namespace, name)?.is_none_or(|alarm| !may_use(&alarm.template)) {
+            let was_unsaved = cancel_unsaved_alarm(cx, key, may_use)?;
+            if cx.view().alarm(key)?.is_none_or(|alarm| !may_use(&alarm.template)) {
                 return Ok(Changed(was_unsaved));
             }
-            Ok(replace_alarm(cx, namespace, name, None)?)
+            Ok(replace_alarm(cx, key, None)?)
         }
         AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms } => {
             let holder = cx.view().holding_backend(*drone_id, backend_id, *token, cx.now_ms)?;
@@ -34,28 +35,26 @@ pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> CommandRe
         }
         AlarmCommand::Ring { wall_ms } => Ok(ring_alarms(cx, *wall_ms)?),
         AlarmCommand::MarkRead { namespace, name, index } => {
-            let alarm = cx.view().alarm(namespace, name)?.filter(|it| it.unread_since == Some(*index));
+            let key = KeyName { namespace, name };
+            let alarm = cx.view().alarm(key)?.filter(|it| it.unread_since == Some(*index));
             let Some(alarm) = alarm else { return Ok(Changed(false)) };
             let read = AlarmRecord { unread_since: None, is_passed_over: false, ..alarm };
-            Ok(replace_alarm(cx, namespace, name, Some(read))?)
+            Ok(replace_alarm(cx, key, Some(read))?)
         }
         AlarmCommand::Settle { namespace, name, saved_index } => {
-            Ok(Changed(settle_unsaved_alarm(cx, namespace, name, *saved_index)?))
+            Ok(Changed(settle_unsaved_alarm(cx, KeyName { namespace, name }, *saved_index)?))
         }
     }
 }
 
 /// Stops keeping a key running. Also deletes an alarm that would restart the key: one that has rung, or a
 /// finished one that rings again if its backend's writes are lost.
-pub(crate) fn unkeep_key(
-    cx: &mut Context,
-    KeyConfig { namespace, name, .. }: &KeyConfig,
-) -> Result<Changed, StateError> {
-    let was_unsaved = cancel_unsaved_alarm(cx, namespace, name, |_| true)?;
-    if cx.view().stored_alarm(namespace, name)?.is_none_or(|alarm| alarm.rung_index.is_none()) {
-        let Changed(was_kept) = drop_keep(cx, namespace, name)?;
+pub(crate) fn unkeep_key(cx: &mut Context, key: KeyName) -> Result<Changed, StateError> {
+    let was_unsaved = cancel_unsaved_alarm(cx, key, |_| true)?;
+    if cx.view().stored_alarm(key)?.is_none_or(|alarm| alarm.rung_index.is_none()) {
+        let Changed(was_kept) = drop_keep(cx, key)?;
         return Ok(Changed(was_kept || was_unsaved));
     }
-    let deleted = replace_alarm(cx, namespace, name, None)?;
-    drop_keep(cx, namespace, name).map(|_| deleted)
+    let deleted = replace_alarm(cx, key, None)?;
+    drop_keep(cx, key).map(|_| deleted)
 }

@@ -4,8 +4,8 @@ use crate::files::FileReads;
 use crate::templates::TemplateReads;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
+use holdfast_types::{KeyConfig, KeyName};
 
 /// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,23 +27,23 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a key's alarm, unless its template was deleted.
-    fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
-        let Some(alarm) = self.stored_alarm(namespace, name)? else { return Ok(None) };
+    fn alarm(&self, key: KeyName) -> Result<Option<AlarmRecord>, StateError> {
+        let Some(alarm) = self.stored_alarm(key)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    fn stored_alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
-        self.read(Table::Alarms, &row_keys::pair(namespace, name))
+    fn stored_alarm(&self, key: KeyName) -> Result<Option<AlarmRecord>, StateError> {
+        self.read(Table::Alarms, &row_keys::key(key))
     }
 
     /// Returns a key's finished alarm whose backend's writes await a save, unless its template was deleted.
-    fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
-        let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
+    fn unsaved_alarm(&self, key: KeyName) -> Result<Option<UnsavedAlarm>, StateError> {
+        let Some(alarm) = self.stored_unsaved_alarm(key)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    fn stored_unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
-        self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
+    fn stored_unsaved_alarm(&self, key: KeyName) -> Result<Option<UnsavedAlarm>, StateError> {
+        self.read(Table::UnsavedAlarms, &row_keys::key(key))
     }
 
     /// Returns up to `limit` rows of `unsaved_alarms` after the [`holdfast_tables::row_keys::pair`] `after`.
@@ -58,12 +58,11 @@ pub impl<R: ReadState> View<R> {
     /// Returns the state of the writes that `alarm` waits for. Both `apply` and the proposing leader use it.
     fn alarm_results(
         &self,
-        namespace: &str,
-        name: &str,
+        key: KeyName,
         alarm: &UnsavedAlarm,
         now_ms: u64,
     ) -> Result<AlarmResults, StateError> {
-        let key = KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
+        let key = key.with_tag("");
         let record = self.files(&key)?.unwrap_or_default();
         if record.is_deleted() || !self.has_template(&alarm.template, alarm.template_id)? {
             return Ok(AlarmResults::Settled);

@@ -25,7 +25,7 @@ use crate::kept::{Due, Keep, change_rules};
 use crate::templates::{TEMPLATES_MAX, TemplateReads};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 
 /// Maximum per-template alarm cursors that one entry reads. It allows for cursors of deleted templates.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
@@ -39,13 +39,13 @@ pub(super) fn wake_key(
     let index = cx.at.index;
     let mut alarm = new_alarm(cx, key, template, at_ms, index)?;
     // An alarm that has rung stays rung if it is set to the same time again.
-    let same = cx.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
+    let same = cx.view().alarm(key.as_name())?.filter(|old| old.is_same(&alarm));
     alarm.rung_index = same.and_then(|old| old.rung_index);
     if has_lasting_alarms(cx) {
         alarm.rung_index = alarm.rung_index.map(|_| index);
         alarm.unread_since = Some(index);
     }
-    Ok(replace_alarm(cx, &key.namespace, &key.name, Some(alarm))?)
+    Ok(replace_alarm(cx, key.as_name(), Some(alarm))?)
 }
 
 /// Sets or deletes a key's alarm at the request of the backend that holds the key.
@@ -61,7 +61,7 @@ pub(super) fn change_alarm(
         return Ok(Changed(false));
     }
     let key = &backend.key;
-    let old = cx.view().alarm(&key.namespace, &key.name)?;
+    let old = cx.view().alarm(key.as_name())?;
     // Protect another template's alarm: the backend's tenant may not be allowed to use that template.
     let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
     let wanted = match at_ms {
@@ -77,7 +77,7 @@ pub(super) fn change_alarm(
         Some(old) if is_foreign || is_same => Some(old.clone()),
         _ => wanted,
     };
-    let changed = replace_alarm(cx, &key.namespace, &key.name, new)?;
+    let changed = replace_alarm(cx, key.as_name(), new)?;
 
     let mut backend = cx.view().known_backend(id)?;
     backend.alarm_sequence = Some(sequence);
@@ -116,7 +116,7 @@ fn new_alarm(
 ) -> CommandResult<AlarmRecord> {
     let record = cx.view().template_in(&key.namespace, template)?.filter(|it| it.first_version <= known_at);
     let record = record.ok_or_else(|| Refusal::NoSuchTemplate(template.to_owned()))?;
-    match cx.view().stored_alarm(&key.namespace, &key.name)? {
+    match cx.view().stored_alarm(key.as_name())? {
         None if cx.view().alarm_counts()?.alarms >= ALARMS_MAX => {
             Err(full(format!("the number of alarms ({ALARMS_MAX})")))
         }
@@ -156,15 +156,15 @@ pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Changed, Sta
         let mut next = None;
         let entries = cx.txn.scan(Table::AlarmTimes, &range.start, Some(&range.end), share + 1)?;
         for (done, (entry, _)) in entries.into_iter().enumerate() {
-            let TimeEntry { at_ms, namespace, name, .. } = TimeEntry::split(&entry)?;
+            let TimeEntry { at_ms, key, .. } = TimeEntry::split(&entry)?;
             if done == share || (!is_void && at_ms > wall_ms) {
                 next_at_ms.push(if is_void { 0 } else { at_ms });
                 next = Some(entry);
                 break;
             } else if is_void {
-                replace_alarm(cx, namespace, name, None)?;
+                replace_alarm(cx, key, None)?;
             } else {
-                ring_alarm(cx, namespace.to_owned(), name.to_owned())?;
+                ring_alarm(cx, key)?;
             }
             has_changed = true;
         }
@@ -178,15 +178,14 @@ pub(super) fn ring_alarms(cx: &mut Context, wall_ms: u64) -> Result<Changed, Sta
     Ok(Changed(has_changed))
 }
 
-fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), StateError> {
-    let alarm = cx.view().stored_alarm(&namespace, &name)?;
+fn ring_alarm(cx: &mut Context, key: KeyName) -> Result<(), StateError> {
+    let alarm = cx.view().stored_alarm(key)?;
     let alarm = alarm.ok_or_else(|| damaged("an entry of alarm_times has no alarm"))?;
-    let key = KeyConfig { namespace, name, tag: alarm.tag.clone() };
-    let held = cx.view().key(&key.namespace, &key.name)?;
+    let held = cx.view().key(key)?;
     let mut keep = Keep { template: alarm.template.clone(), tag: alarm.tag.clone(), ..Keep::default() };
     let mut due = Due { version: 0, at_ms: cx.now_ms };
     // Carry over the restart back-off, or a backend that sets an immediate alarm and crashes would evade it.
-    if let Some((id, last)) = cx.view().last_backend(&key)?
+    if let Some((id, last)) = cx.view().last_backend(&key.with_tag(&alarm.tag))?
         && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
     {
         keep.quick_ends = last.crashes(cx.now_ms).max(last.failed_starts);
@@ -200,8 +199,8 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
     }
     keep.due = held.is_none().then_some(due);
     let rung = AlarmRecord { rung_index: Some(cx.at.index), ..alarm };
-    replace_alarm(cx, &key.namespace, &key.name, Some(rung))?;
-    change_rules(cx, &key.namespace, &key.name, |rules| {
+    replace_alarm(cx, key, Some(rung))?;
+    change_rules(cx, key, |rules| {
         if rules.keep.is_none() {
             (rules.keep, rules.is_by_alarm) = (Some(keep), true);
         }
@@ -215,14 +214,14 @@ fn ring_alarm(cx: &mut Context, namespace: String, name: String) -> Result<(), S
 
 /// Returns true if `key` has a rung alarm that uses `template`.
 pub(crate) fn has_rung(cx: &Context, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
-    let alarm = cx.view().alarm(&key.namespace, &key.name)?;
+    let alarm = cx.view().alarm(key.as_name())?;
     Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
 }
 
 /// Returns true if an alarm that has rung keeps `backend` from being stopped as idle. It does not if the
 /// backend tried to change the alarm without having read it.
 pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Result<bool, StateError> {
-    let alarm = cx.view().alarm(&backend.key.namespace, &backend.key.name)?;
+    let alarm = cx.view().alarm(backend.key.as_name())?;
     Ok(alarm.is_some_and(|alarm| {
         alarm.rung_index.is_some()
             && backend.template_name() == Some(&alarm.template)
@@ -232,17 +231,16 @@ pub(crate) fn is_awake_for_alarm(cx: &Context, backend: &BackendRecord) -> Resul
 
 /// Ends the key's alarm if the backend `ended` started after the alarm rang, and exited with 0 on its own.
 pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<(), StateError> {
-    let KeyConfig { namespace, name, .. } = &ended.key;
     let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
     if !ended.was_started_by_alarm() || !has_finished {
         return Ok(());
     }
     // An alarm that the backend moved before doing its work must also be remembered until that work is saved.
     let mut ended_ms = ended.ended_alarm_ms;
-    if let Some(alarm) = cx.view().alarm(namespace, name)?
+    if let Some(alarm) = cx.view().alarm(ended.key.as_name())?
         && alarm.rung_index.is_some_and(|index| index < ended.token)
     {
-        replace_alarm(cx, namespace, name, alarm.finished(cx.at.index))?;
+        replace_alarm(cx, ended.key.as_name(), alarm.finished(cx.at.index))?;
         ended_ms = Some(alarm.at_ms);
     }
     ended_ms.map_or(Ok(()), |at_ms| await_save(cx, ended, at_ms).map(drop))

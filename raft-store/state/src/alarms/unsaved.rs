@@ -18,6 +18,7 @@ use crate::entry::Context;
 use crate::templates::TemplateReads;
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::KeyName;
 
 /// Records that `backend` ended its alarm for `at_ms`. Returns false if there is no save to wait for.
 pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {
@@ -31,7 +32,7 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
     };
     let key = &backend.key;
     // Merge with the key's earlier unsaved alarm, if any, which must be waiting for the same working copy.
-    let earlier = cx.view().unsaved_alarm(&key.namespace, &key.name)?;
+    let earlier = cx.view().unsaved_alarm(key.as_name())?;
     let unsaved = UnsavedAlarm {
         template: from.name.clone(),
         template_id: template.first_version,
@@ -43,39 +44,33 @@ pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) 
         index: cx.at.index,
         since_ms: cx.now_ms,
     };
-    put_unsaved_alarm(cx, &key.namespace, &key.name, Some(&unsaved))?;
+    put_unsaved_alarm(cx, key.as_name(), Some(&unsaved))?;
     // Check for the save at once, because it may have been committed before the exit was reported.
-    Ok(!settle_unsaved_alarm(cx, &key.namespace, &key.name, None)?)
+    Ok(!settle_unsaved_alarm(cx, key.as_name(), None)?)
 }
 
 /// Applies [`crate::alarms::AlarmCommand::Settle`]. Returns true if it removed an unsaved alarm.
 pub(crate) fn settle_unsaved_alarm(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     saved_index: Option<u64>,
 ) -> Result<bool, StateError> {
-    let Some(unsaved) = cx.view().stored_unsaved_alarm(namespace, name)? else { return Ok(false) };
-    match cx.view().alarm_results(namespace, name, &unsaved, cx.now_ms)? {
+    let Some(unsaved) = cx.view().stored_unsaved_alarm(key)? else { return Ok(false) };
+    match cx.view().alarm_results(key, &unsaved, cx.now_ms)? {
         _ if saved_index >= Some(unsaved.index) => {}
         AlarmResults::Settled => {}
-        AlarmResults::Lost => reinstate_alarm(cx, namespace, name, unsaved)?,
+        AlarmResults::Lost => reinstate_alarm(cx, key, unsaved)?,
         AlarmResults::InUse { .. } | AlarmResults::AtHome => return Ok(false),
     }
-    put_unsaved_alarm(cx, namespace, name, None)?;
+    put_unsaved_alarm(cx, key, None)?;
     Ok(true)
 }
 
 /// Restores an alarm whose writes were lost. The alarm limits are skipped, since it was accepted before.
-fn reinstate_alarm(
-    cx: &mut Context,
-    namespace: &str,
-    name: &str,
-    unsaved: UnsavedAlarm,
-) -> Result<(), StateError> {
+fn reinstate_alarm(cx: &mut Context, key: KeyName, unsaved: UnsavedAlarm) -> Result<(), StateError> {
     let UnsavedAlarm { template, template_id, tag, at_ms, .. } = unsaved;
     let index = cx.at.index;
-    let alarm = match cx.view().alarm(namespace, name)? {
+    let alarm = match cx.view().alarm(key)? {
         // Drop the old alarm if the key's current alarm uses another template.
         Some(other) if other.template != template => return Ok(()),
         Some(next) => next.with_unread(at_ms, index),
@@ -84,37 +79,31 @@ fn reinstate_alarm(
             Some(AlarmRecord { template, template_id, tag, at_ms, ..unread })
         }
     };
-    replace_alarm(cx, namespace, name, alarm).map(drop)
+    replace_alarm(cx, key, alarm).map(drop)
 }
 
 /// Cancels the key's unsaved alarm, if the caller `may_use` its template. Returns whether there was one.
 pub(crate) fn cancel_unsaved_alarm(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     may_use: impl Fn(&String) -> bool,
 ) -> Result<bool, StateError> {
-    if let Some(id) = cx.view().key(namespace, name)?.as_ref().and_then(KeyRecord::backend_id)
+    if let Some(id) = cx.view().key(key)?.as_ref().and_then(KeyRecord::backend_id)
         && let mut backend = cx.view().known_backend(id)?
         && backend.template.as_ref().is_some_and(|from| may_use(&from.name))
         && backend.ended_alarm_ms.take().is_some()
     {
         put_backend(cx, id, &mut backend);
     }
-    let is_waiting = cx.view().unsaved_alarm(namespace, name)?.is_some_and(|it| may_use(&it.template));
+    let is_waiting = cx.view().unsaved_alarm(key)?.is_some_and(|it| may_use(&it.template));
     if is_waiting {
-        put_unsaved_alarm(cx, namespace, name, None)?;
+        put_unsaved_alarm(cx, key, None)?;
     }
     Ok(is_waiting)
 }
 
-fn put_unsaved_alarm(
-    cx: &mut Context,
-    namespace: &str,
-    name: &str,
-    new: Option<&UnsavedAlarm>,
-) -> Result<(), StateError> {
-    let row = row_keys::pair(namespace, name);
+fn put_unsaved_alarm(cx: &mut Context, key: KeyName, new: Option<&UnsavedAlarm>) -> Result<(), StateError> {
+    let row = row_keys::key(key);
     let mut counts = cx.view().alarm_counts()?;
     if cx.txn.get(Table::UnsavedAlarms, &row)?.is_some() {
         count_down(&mut counts.unsaved, "unsaved alarms")?;

@@ -6,22 +6,22 @@ use crate::kept::{KeptReads, drop_keep};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::KeyName;
 
 /// A parsed entry of the index `alarm_times`.
 pub(super) struct TimeEntry<'a> {
     pub(super) template: &'a str,
     pub(super) template_id: u64,
     pub(super) at_ms: u64,
-    pub(super) namespace: &'a str,
-    pub(super) name: &'a str,
+    pub(super) key: KeyName<'a>,
 }
 
 impl<'a> TimeEntry<'a> {
     pub(super) fn split(entry: &'a [u8]) -> Result<Self, StateError> {
         let split = || {
-            let (template, (namespace, name)) = row_keys::split_due_start(entry)?;
+            let (template, key) = row_keys::split_due_start(entry)?;
             let (template_id, rest) = row_keys::split_timed(entry.get(template.len() + 1..)?)?;
-            Some(Self { template, template_id, at_ms: row_keys::split_timed(rest)?.0, namespace, name })
+            Some(Self { template, template_id, at_ms: row_keys::split_timed(rest)?.0, key })
         };
         split().ok_or_else(|| damaged("an entry of alarm_times"))
     }
@@ -34,17 +34,16 @@ pub(super) fn has_lasting_alarms(cx: &Context) -> bool {
 /// Writes or deletes an alarm, with its index and counts. Only an alarm that has rung keeps its key running.
 pub(crate) fn replace_alarm(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     new: Option<AlarmRecord>,
 ) -> Result<Changed, StateError> {
-    let old = cx.view().stored_alarm(namespace, name)?;
+    let old = cx.view().stored_alarm(key)?;
     if old == new {
         return Ok(Changed(false));
     }
-    let row = row_keys::pair(namespace, name);
+    let row = row_keys::key(key);
     let mut counts = cx.view().alarm_counts()?;
-    let mut of_namespace = cx.view().namespace_alarms(namespace)?;
+    let mut of_namespace = cx.view().namespace_alarms(key.namespace)?;
     if let Some(old) = &old {
         cx.txn.delete(Table::AlarmTimes, old.time_entry(&row));
         count_down(&mut counts.alarms, "alarms")?;
@@ -52,7 +51,7 @@ pub(crate) fn replace_alarm(
         if old.rung_index.is_some() {
             count_down(&mut counts.rung, "alarms that have rung")?;
             if new.as_ref().is_none_or(|new| new.rung_index.is_none()) {
-                end_keep_by_alarm(cx, namespace, name)?;
+                end_keep_by_alarm(cx, key)?;
             }
         }
     }
@@ -68,7 +67,7 @@ pub(crate) fn replace_alarm(
         }
         None => cx.txn.delete(Table::Alarms, row),
     }
-    cx.put_count(Table::NamespaceAlarms, row_keys::pair(namespace, ""), of_namespace);
+    cx.put_count(Table::NamespaceAlarms, row_keys::pair(key.namespace, ""), of_namespace);
     put_alarm_counts(cx, &counts);
     Ok(Changed(true))
 }
@@ -78,12 +77,12 @@ pub(super) fn put_alarm_counts(cx: &mut Context, counts: &AlarmCounts) {
 }
 
 /// If only its alarm keeps the key running, stops keeping it running and restarts its backend's idle timer.
-fn end_keep_by_alarm(cx: &mut Context, namespace: &str, name: &str) -> Result<(), StateError> {
-    if !cx.view().key_rules(namespace, name)?.is_by_alarm {
+fn end_keep_by_alarm(cx: &mut Context, key: KeyName) -> Result<(), StateError> {
+    if !cx.view().key_rules(key)?.is_by_alarm {
         return Ok(());
     }
-    drop_keep(cx, namespace, name)?;
-    if let Some(id) = cx.view().key(namespace, name)?.as_ref().and_then(KeyRecord::backend_id)
+    drop_keep(cx, key)?;
+    if let Some(id) = cx.view().key(key)?.as_ref().and_then(KeyRecord::backend_id)
         && let mut backend = cx.view().known_backend(id)?
         && let Some(activity) = &mut backend.activity
     {

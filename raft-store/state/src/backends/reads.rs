@@ -66,7 +66,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns true if the backend holds its key and is still `scheduled`.
     fn awaits_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
-        let key = self.key(&backend.key.namespace, &backend.key.name)?;
+        let key = self.key(backend.key.as_name())?;
         let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
     }
@@ -96,7 +96,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns a key's record, unless the key is free or expired at `now_ms`.
     fn held_key(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<KeyRecord>, StateError> {
-        Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
+        Ok(self.key(key.as_name())?.filter(|record| record.expires_at_ms > now_ms))
     }
 
     /// Returns the backend that [`Self::find_backend`] finds, with its id.
@@ -183,7 +183,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns the backend that holds `key`, or else its last backend if that record still exists. For a key
     /// freed below format level 3, the last backend is known only if it failed to start.
     fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
-        let held = self.key(&key.namespace, &key.name)?;
+        let held = self.key(key.as_name())?;
         let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) else {
             return recorded_last_backend(self, key);
         };
@@ -220,7 +220,7 @@ fn recorded_last_backend(
     view: &View<impl ReadState>,
     key: &KeyConfig,
 ) -> Result<Option<(String, BackendRecord)>, StateError> {
-    let row = view.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+    let row = view.0.get(Table::FailedStarts, &row_keys::key(key.as_name()))?;
     let Some(id) = row.map(text).transpose()? else { return Ok(None) };
     Ok(view.backend(&id)?.map(|backend| (id, backend)))
 }

@@ -13,11 +13,11 @@ use crate::starts::record_start_success;
 use holdfast_keys::{BackendLease, KeyRecord, Platform};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
-use holdfast_types::{BackendState, BackendStatus, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, KeyConfig, KeyName, TerminationKind, TerminationReason};
 
 impl Platform for PlatformState {
     fn reserved_by(cx: &Context, key: &KeyConfig) -> Result<Option<String>, StateError> {
-        let keep = cx.view().key_rules(&key.namespace, &key.name)?.keep;
+        let keep = cx.view().key_rules(key.as_name())?.keep;
         Ok(keep.map(|keep| format!("template {}", keep.template)))
     }
 
@@ -29,29 +29,28 @@ impl Platform for PlatformState {
         }))
     }
 
-    fn key_freed(cx: &mut Context, namespace: &str, name: &str, key: &KeyRecord) -> Result<(), StateError> {
-        prepare_next_start(cx, namespace, name, key, None)?;
-        key.backend_id().map_or(Ok(()), |id| mark_lost(cx, id, name, key))
+    fn key_freed(cx: &mut Context, name: KeyName, key: &KeyRecord) -> Result<(), StateError> {
+        prepare_next_start(cx, name, key, None)?;
+        key.backend_id().map_or(Ok(()), |id| mark_lost(cx, id, name.name, key))
     }
 }
 
 /// Prepares the next start of a released key. `ended` is the backend whose reported end released it.
 pub(super) fn prepare_next_start(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     key: &KeyRecord,
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
     if cx.format_level >= FORMAT_LEVEL_PLACEMENT
         && let Some(id) = key.backend_id()
     {
-        cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+        cx.txn.put(Table::FailedStarts, row_keys::key(name), id.as_bytes().to_vec());
     }
     if let Some(ended) = ended {
         finish_alarm(cx, ended)?;
     }
-    schedule_restart(cx, namespace, name, key, ended)
+    schedule_restart(cx, name, key, ended)
 }
 
 /// Marks a backend as lost after its key was freed without a report, and queues an order to kill it.

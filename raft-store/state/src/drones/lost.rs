@@ -60,10 +60,10 @@ pub(crate) fn declare_drone_lost(
     }
     for (id, _) in cx.view().drone_backends(drone_id, None, LOST_BACKENDS_PER_ENTRY_MAX)? {
         let of = cx.view().known_backend(&id)?.key;
-        let key = cx.view().key(&of.namespace, &of.name)?.filter(|key| key.backend_id() == Some(&id));
+        let key = cx.view().key(of.as_name())?.filter(|key| key.backend_id() == Some(&id));
         let key = key.ok_or_else(|| damaged(format!("the live backend {id} holds no key")))?;
-        release(cx, &of.namespace, &of.name, &key)?;
-        PlatformState::key_freed(cx, &of.namespace, &of.name, &key)?;
+        release(cx, of.as_name(), &key)?;
+        PlatformState::key_freed(cx, of.as_name(), &key)?;
     }
     let remaining = cx.view().known_drone(drone_id)?.backend_count;
     Ok(Drained { updated, remaining })

@@ -125,16 +125,15 @@ fn release_key_of(cx: &mut Context, id: &str, backend: &mut BackendRecord) -> Re
         return mark_leaving(cx, id, backend);
     }
     index_terminated(cx, id, backend);
-    let namespace = &backend.key.namespace;
-    let name = &backend.key.name;
-    if let Some(key) = cx.view().key(namespace, name)?
+    let name = backend.key.as_name();
+    if let Some(key) = cx.view().key(name)?
         && key.backend_id() == Some(id)
         && key.token == backend.token
     {
-        release(cx, namespace, name, &key)?;
-        prepare_next_start(cx, namespace, name, &key, Some(backend))?;
+        release(cx, name, &key)?;
+        prepare_next_start(cx, name, &key, Some(backend))?;
         if backend.failed_to_start() {
-            cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+            cx.txn.put(Table::FailedStarts, row_keys::key(name), id.as_bytes().to_vec());
             backend.failed_starts = backend.failed_starts.saturating_add(1);
         } else {
             backend.failed_starts = 0;

@@ -18,7 +18,7 @@ pub(crate) fn sweep_terminated(cx: &mut Context) -> Result<(), StateError> {
         delete_actions_of(cx, &backend)?;
         unindex_backend(cx, &id, &backend)?;
         if backend.failed_starts > 0 || cx.format_level >= FORMAT_LEVEL_PLACEMENT {
-            let key = row_keys::pair(&backend.key.namespace, &backend.key.name);
+            let key = row_keys::key(backend.key.as_name());
             if cx.txn.get(Table::FailedStarts, &key)?.as_deref() == Some(id.as_bytes()) {
                 cx.txn.delete(Table::FailedStarts, key);
             }

@@ -72,7 +72,7 @@ pub(super) fn change_files(
     {
         store.losses += 1;
         let event = KeyChange::FilesResumed { drone: loss.drone.clone(), from: loss.resumed_from };
-        record_event(cx, &key.namespace, &key.name, record.generation.token, event)?;
+        record_event(cx, key.as_name(), record.generation.token, event)?;
     }
     if store != unchanged {
         put_store(cx, url, &store);

@@ -154,7 +154,7 @@ pub(super) fn apply_checkpoint(
                 return refused("the key is starting or locked; try again, or stop it first");
             }
             record.checkpoints.template.clone_from(template);
-            if let Some(keep) = view.key_rules(&key.namespace, &key.name)?.keep {
+            if let Some(keep) = view.key_rules(key.as_name())?.keep {
                 end_back_off(cx, key, &keep.template)?;
             }
         }

@@ -66,7 +66,7 @@ pub(super) fn apply_code(
     }
     if record.generation == Generation::default() && record.checkpoints.pause.is_none() {
         // No upload was ever committed, so no index or count needs updating when the record is deleted.
-        cx.txn.delete(Table::Files, row_keys::pair(&key.namespace, &key.name));
+        cx.txn.delete(Table::Files, row_keys::key(key.as_name()));
     } else if stored.as_ref() != Some(&record) {
         put_files(cx, &key, stored.as_ref(), &record);
     }

@@ -50,7 +50,7 @@ pub(super) fn require_save(
     key: &KeyConfig,
     required: RequiredSave,
 ) -> Result<(), StateError> {
-    let row = row_keys::pair(&key.namespace, &key.name);
+    let row = row_keys::key(key.as_name());
     let index = cx.at.index;
     if let Some(earlier) = cx.view().required_save(key)? {
         cx.txn.delete(Table::RequiredSaveLog, row_keys::timed(earlier.index, &row));

@@ -29,7 +29,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn required_save(&self, key: &KeyConfig) -> Result<Option<RequiredSave>, StateError> {
-        self.read(Table::RequiredSaves, &row_keys::pair(&key.namespace, &key.name))
+        self.read(Table::RequiredSaves, &row_keys::key(key.as_name()))
     }
 
     /// Returns the required saves of up to `limit` keys after `after`, sorted by namespace and name.
@@ -38,8 +38,7 @@ pub impl<R: ReadState> View<R> {
         after: Option<&KeyConfig>,
         limit: usize,
     ) -> Result<Vec<(KeyConfig, RequiredSave)>, StateError> {
-        let start =
-            after.map(|key| row_keys::after(row_keys::pair(&key.namespace, &key.name))).unwrap_or_default();
+        let start = after.map(|key| row_keys::after(row_keys::key(key.as_name()))).unwrap_or_default();
         self.records(Table::RequiredSaves, &start, None, limit, key_of)
     }
 

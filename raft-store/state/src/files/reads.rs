@@ -10,7 +10,7 @@ use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
 #[ext(FileReads)]
 pub impl<R: ReadState> View<R> {
     fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
-        self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
+        self.read(Table::Files, &row_keys::key(key.as_name()))
     }
 
     /// Returns up to `limit` files records in `start..end`. The bounds are

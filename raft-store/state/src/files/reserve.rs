@@ -20,8 +20,8 @@ fn yields_to_restore(cx: &Context, url: &str, key: &KeyConfig) -> Result<bool, S
 
 /// Locks a key so that an operator can replace its files. An always-running key must be suspended or paused.
 pub(super) fn reserve_key(cx: &mut Context, url: &str, key: &KeyConfig) -> CommandResult<Grant> {
-    let mut held = cx.view().key(&key.namespace, &key.name)?;
-    let rules = cx.view().key_rules(&key.namespace, &key.name)?;
+    let mut held = cx.view().key(key.as_name())?;
+    let rules = cx.view().key_rules(key.as_name())?;
     let holder = match held.take_if(|held| held.expires_at_ms > cx.now_ms).map(|held| held.holder) {
         Some(KeyHolder::Backend { id: name, .. } | KeyHolder::Program { name, .. }) => Some(name),
         None if rules.is_suspended || yields_to_restore(cx, url, key)? => None,

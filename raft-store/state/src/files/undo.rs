@@ -53,7 +53,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     fn undo(&self, key: &KeyConfig) -> Result<Option<Undo>, StateError> {
-        self.read(Table::Undos, &row_keys::pair(&key.namespace, &key.name))
+        self.read(Table::Undos, &row_keys::key(key.as_name()))
     }
 
     /// Returns the save that the key's undo would restore, unless the undo is void.
@@ -112,7 +112,7 @@ pub impl<R: ReadState> View<R> {
     /// the last row. Paging keeps undos that fail repeatedly from blocking the others.
     fn due_undos(&self, start: &[u8], now_ms: u64) -> Result<(Vec<DueUndo>, Vec<u8>), StateError> {
         let rows = self.undos(start, UNDOS_MAX)?;
-        let last = rows.get(UNDOS_MAX - 1).map(|(key, _)| row_keys::pair(&key.namespace, &key.name));
+        let last = rows.get(UNDOS_MAX - 1).map(|(key, _)| row_keys::key(key.as_name()));
         let due = rows.iter().filter_map(|(key, _)| self.due_undo(key, now_ms).transpose());
         Ok((due.collect::<Result<_, _>>()?, last.map(row_keys::after).unwrap_or_default()))
     }
@@ -208,11 +208,11 @@ pub(crate) fn put_undo(cx: &mut Context, key: &KeyConfig, undo: &Undo) -> Result
         }
     }
     if others < UNDOS_MAX {
-        cx.put(Table::Undos, row_keys::pair(&key.namespace, &key.name), undo);
+        cx.put(Table::Undos, row_keys::key(key.as_name()), undo);
     }
     Ok(())
 }
 
 pub(crate) fn delete_undo(cx: &mut Context, key: &KeyConfig) {
-    cx.txn.delete(Table::Undos, row_keys::pair(&key.namespace, &key.name));
+    cx.txn.delete(Table::Undos, row_keys::key(key.as_name()));
 }

@@ -28,7 +28,7 @@ pub(super) fn put_files(
     stored: Option<&FilesRecord>,
     record: &FilesRecord,
 ) {
-    let row = row_keys::pair(&key.namespace, &key.name);
+    let row = row_keys::key(key.as_name());
     for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
         cx.txn.delete(table, entry);
     }

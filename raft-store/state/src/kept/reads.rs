@@ -2,12 +2,12 @@ use super::records::{KeyRules, StartQueue};
 use crate::templates::TemplateReads;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 
 #[ext(KeptReads)]
 pub impl<R: ReadState> View<R> {
-    fn key_rules(&self, namespace: &str, name: &str) -> Result<KeyRules, StateError> {
-        Ok(self.read(Table::KeyRules, &row_keys::pair(namespace, name))?.unwrap_or_default())
+    fn key_rules(&self, key: KeyName) -> Result<KeyRules, StateError> {
+        Ok(self.read(Table::KeyRules, &row_keys::key(key))?.unwrap_or_default())
     }
 
     /// Returns up to `limit` kept or suspended keys. `after` is the row key of the previous page's last key.
@@ -52,21 +52,17 @@ pub impl<R: ReadState> View<R> {
             .min(queue_end(self, template)?);
         let mut found = Vec::new();
         for (entry, _) in self.0.scan(queue.table(), &row_keys::pair(template, ""), Some(&end), limit)? {
-            let (_, (namespace, name)) = split_due_start(&entry)?;
+            let (_, key) = split_due_start(&entry)?;
             // Skip a key that an entry has stopped keeping since the scan.
-            if let Some(keep) = self.key_rules(namespace, name)?.keep {
-                found.push(KeyConfig {
-                    namespace: namespace.to_owned(),
-                    name: name.to_owned(),
-                    tag: keep.tag,
-                });
+            if let Some(keep) = self.key_rules(key)?.keep {
+                found.push(key.with_tag(keep.tag));
             }
         }
         Ok(found)
     }
 }
 
-fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
+fn split_due_start(entry: &[u8]) -> Result<(&str, KeyName<'_>), StateError> {
     row_keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
 }
 

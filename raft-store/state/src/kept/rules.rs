@@ -14,16 +14,16 @@ use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_VERSIONS;
 use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 
 /// Returns true if an operator, not just an alarm, keeps the key.
 pub(crate) fn is_kept(cx: &Context, key: &KeyConfig) -> Result<bool, StateError> {
-    Ok(cx.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
+    Ok(cx.view().key_rules(key.as_name())?.operators_keep().is_some())
 }
 
 /// Refuses an operator's first rule for a key once [`KEY_RULES_MAX`] keys have one.
-pub(crate) fn check_room_for_rule(cx: &Context, namespace: &str, name: &str) -> CommandResult<()> {
-    let is_first = !cx.view().key_rules(namespace, name)?.is_by_operator();
+pub(crate) fn check_room_for_rule(cx: &Context, key: KeyName) -> CommandResult<()> {
+    let is_first = !cx.view().key_rules(key)?.is_by_operator();
     if is_first && cx.view().template_counts()?.key_rules >= KEY_RULES_MAX {
         return Err(full(format!("the number of kept and suspended keys ({KEY_RULES_MAX})")));
     }
@@ -34,17 +34,16 @@ pub(crate) fn check_room_for_rule(cx: &Context, namespace: &str, name: &str) -> 
 /// operator's rule must have passed [`check_room_for_rule`].
 pub(crate) fn change_rules(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     change: impl FnOnce(&mut KeyRules),
 ) -> Result<Changed, StateError> {
-    let old = cx.view().key_rules(namespace, name)?;
+    let old = cx.view().key_rules(key)?;
     let mut new = old.clone();
     change(&mut new);
     if new == old {
         return Ok(Changed(false));
     }
-    let row = row_keys::pair(namespace, name);
+    let row = row_keys::key(key);
     let mut counts = cx.view().template_counts()?;
     if new.is_by_operator() && !old.is_by_operator() {
         counts.key_rules += 1;
@@ -81,10 +80,10 @@ pub(crate) fn change_rules(
 /// Makes the leader start `key` from `template` whenever it is free. Any current holder is unaffected.
 pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> CommandResult<Changed> {
     cx.view().usable_template(&key.namespace, template)?;
-    check_room_for_rule(cx, &key.namespace, &key.name)?;
-    let held = cx.view().key(&key.namespace, &key.name)?;
+    check_room_for_rule(cx, key.as_name())?;
+    let held = cx.view().key(key.as_name())?;
     let due = held.is_none().then(Due::default);
-    let Changed(has_changed) = change_rules(cx, &key.namespace, &key.name, |rules| {
+    let Changed(has_changed) = change_rules(cx, key.as_name(), |rules| {
         rules.is_by_alarm = false;
         rules.keep.take_if(|keep| keep.template != template || keep.tag != key.tag);
         rules.keep.get_or_insert_with(|| Keep {
@@ -108,19 +107,18 @@ pub(crate) fn keep_key(cx: &mut Context, key: &KeyConfig, template: &str) -> Com
     Ok(Changed(has_changed))
 }
 
-pub(crate) fn drop_keep(cx: &mut Context, namespace: &str, name: &str) -> Result<Changed, StateError> {
-    if cx.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
+pub(crate) fn drop_keep(cx: &mut Context, key: KeyName) -> Result<Changed, StateError> {
+    if cx.view().key_rules(key)?.keep.is_some_and(|keep| keep.due.is_some()) {
         // Wake the programs that are waiting to lock the key.
-        wake(cx, Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
+        wake(cx, Wakeup::KeyFreed { namespace: key.namespace.to_owned(), name: key.name.to_owned() });
     }
-    change_rules(cx, namespace, name, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
+    change_rules(cx, key, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
 }
 
 /// Suspends or resumes a key's starts. Returns `None`, and stores nothing, if nothing could start the key.
 pub(crate) fn suspend(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     held: Option<&KeyRecord>,
     is_suspended: bool,
 ) -> CommandResult<Option<Changed>> {
@@ -130,13 +128,13 @@ pub(crate) fn suspend(
         // Key URLs are not stored, so if any template exists, assume that a URL could start this free key.
         None => is_suspended && cx.view().template_counts()?.templates > 0,
     };
-    if !may_have_urls && cx.view().key_rules(namespace, name)? == KeyRules::default() {
+    if !may_have_urls && cx.view().key_rules(key)? == KeyRules::default() {
         return Ok(None);
     }
     if is_suspended {
-        check_room_for_rule(cx, namespace, name)?;
+        check_room_for_rule(cx, key)?;
     }
-    Ok(Some(change_rules(cx, namespace, name, |rules| rules.is_suspended = is_suspended)?))
+    Ok(Some(change_rules(cx, key, |rules| rules.is_suspended = is_suspended)?))
 }
 
 /// Ends a free key's restart back-off, if it is kept running with this template.
@@ -146,7 +144,7 @@ pub(crate) fn end_back_off(cx: &mut Context, key: &KeyConfig, template: &str) ->
             keep.due = keep.due.map(|_| Due::default());
         }
     };
-    change_rules(cx, &key.namespace, &key.name, hurry).map(drop)
+    change_rules(cx, key.as_name(), hurry).map(drop)
 }
 
 /// Defers a free kept key that cannot start with the `current` version until the next version, so that it
@@ -164,7 +162,7 @@ pub(crate) fn await_next_version(
             keep.due = keep.due.map(|due| Due { version, at_ms: due.at_ms.min(now_ms) });
         }
     };
-    change_rules(cx, &key.namespace, &key.name, defer).map(|Changed(has_changed)| has_changed)
+    change_rules(cx, key.as_name(), defer).map(|Changed(has_changed)| has_changed)
 }
 
 pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) -> Result<(), StateError> {
@@ -175,14 +173,13 @@ pub(crate) fn kept_key_started(cx: &mut Context, key: &KeyConfig, version: u64) 
             keep.quick_ends = 0;
         }
     };
-    change_rules(cx, &key.namespace, &key.name, started).map(drop)
+    change_rules(cx, key.as_name(), started).map(drop)
 }
 
 /// Schedules the restart of a kept key that became free. `ended` is its backend, if the end was reported.
 pub(crate) fn schedule_restart(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    name: KeyName,
     key: &KeyRecord,
     ended: Option<&BackendRecord>,
 ) -> Result<(), StateError> {
@@ -190,9 +187,7 @@ pub(crate) fn schedule_restart(
     // The key is queued under a template version. Cap that at the current version, since the start queue is
     // not read up to a version that is on trial.
     let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name) {
-        Some(template) if cx.view().key_rules(namespace, name)?.keep.is_some() => {
-            cx.view().template(template)?
-        }
+        Some(template) if cx.view().key_rules(name)?.keep.is_some() => cx.view().template(template)?,
         _ => None,
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
@@ -222,5 +217,5 @@ pub(crate) fn schedule_restart(
         };
         keep.last_backend = key.backend_id().map(str::to_owned);
     };
-    change_rules(cx, namespace, name, freed).map(drop)
+    change_rules(cx, name, freed).map(drop)
 }

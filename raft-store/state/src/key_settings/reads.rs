@@ -3,7 +3,7 @@
 use super::records::KeySettings;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 use std::collections::BTreeSet;
 
 /// A key exists if any of these tables has a row for it.
@@ -12,8 +12,8 @@ const TABLES_OF_KEYS: [Table; 6] =
 
 #[ext(SettingsReads)]
 pub impl<R: ReadState> View<R> {
-    fn key_settings(&self, namespace: &str, name: &str) -> Result<KeySettings, StateError> {
-        Ok(self.read(Table::KeySettings, &row_keys::pair(namespace, name))?.unwrap_or_default())
+    fn key_settings(&self, key: KeyName) -> Result<KeySettings, StateError> {
+        Ok(self.read(Table::KeySettings, &row_keys::key(key))?.unwrap_or_default())
     }
 
     fn settings_bytes(&self, row: &[u8]) -> Result<u64, StateError> {

@@ -14,7 +14,7 @@ use crate::kept::{change_rules, check_room_for_rule, drop_keep};
 use crate::templates::TemplateReads;
 use holdfast_keys::{KeyHolder, KeyReads};
 use holdfast_tables::{Table, row_keys};
-use holdfast_types::{TerminationKind, TerminationReason};
+use holdfast_types::{KeyName, TerminationKind, TerminationReason};
 
 /// The row key in `settings_bytes` of the total over all namespaces.
 const ALL: &[u8] = b"all";
@@ -32,7 +32,7 @@ fn excess(settings: &KeySettings) -> Option<Refusal> {
 pub(crate) fn apply_key_settings(cx: &mut Context, command: &KeySettingsCommand) -> CommandResult<Changed> {
     match command {
         KeySettingsCommand::ChangeEnv { namespace, name, changes } => {
-            change_settings(cx, namespace, name, |settings| {
+            change_settings(cx, KeyName { namespace, name }, |settings| {
                 for (variable, value) in changes {
                     match value {
                         Some(value) => settings.env.insert(variable.clone(), value.clone()),
@@ -43,10 +43,10 @@ pub(crate) fn apply_key_settings(cx: &mut Context, command: &KeySettingsCommand)
         }
         KeySettingsCommand::AddHost { host, record } => add_host(cx, host, record),
         KeySettingsCommand::RemoveHost { host, namespace, name } => {
-            change_settings(cx, namespace, name, |settings| _ = settings.hosts.remove(host))
+            change_settings(cx, KeyName { namespace, name }, |settings| _ = settings.hosts.remove(host))
         }
         KeySettingsCommand::Delete { namespace, name, is_last } => {
-            delete_key_and_starts(cx, namespace, name, *is_last)
+            delete_key_and_starts(cx, KeyName { namespace, name }, *is_last)
         }
     }
 }
@@ -54,11 +54,10 @@ pub(crate) fn apply_key_settings(cx: &mut Context, command: &KeySettingsCommand)
 /// Changes a key's settings within their limits, and deletes the rows of any removed host names.
 fn change_settings(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     change: impl FnOnce(&mut KeySettings),
 ) -> CommandResult<Changed> {
-    let old = cx.view().key_settings(namespace, name)?;
+    let old = cx.view().key_settings(key)?;
     let mut new = old.clone();
     change(&mut new);
     if new == old {
@@ -67,9 +66,9 @@ fn change_settings(
     if let Some(refusal) = excess(&new) {
         return Err(refusal.into());
     }
-    let row = row_keys::pair(namespace, name);
+    let row = row_keys::key(key);
     let quotas = [
-        (row_keys::pair(namespace, ""), NAMESPACE_SETTINGS_BYTES_MAX, "this namespace's"),
+        (row_keys::pair(key.namespace, ""), NAMESPACE_SETTINGS_BYTES_MAX, "this namespace's"),
         (ALL.to_vec(), SETTINGS_BYTES_MAX, "all keys'"),
     ];
     let mut sums = Vec::new();
@@ -96,23 +95,18 @@ fn add_host(cx: &mut Context, host: &str, record: &HostRecord) -> CommandResult<
     let HostRecord { key, template, .. } = record;
     cx.view().usable_template(&key.namespace, template)?;
     let known = cx.view().host(host)?;
-    if known.as_ref().is_some_and(|it| it.key.namespace != key.namespace || it.key.name != key.name) {
+    if known.as_ref().is_some_and(|it| it.key.as_name() != key.as_name()) {
         return Err(Refusal::HostTaken(host.to_owned()).into());
     }
     let add = |settings: &mut KeySettings| _ = settings.hosts.insert(host.to_owned());
-    change_settings(cx, &key.namespace, &key.name, add)?;
+    change_settings(cx, key.as_name(), add)?;
     cx.put(Table::Hosts, host, record);
     retry_tls_name(cx, host)?;
     Ok(Changed(known.as_ref() != Some(record)))
 }
 
-fn delete_key_and_starts(
-    cx: &mut Context,
-    namespace: &str,
-    name: &str,
-    is_last: bool,
-) -> CommandResult<Changed> {
-    let held = cx.view().key(namespace, name)?.filter(|held| held.expires_at_ms > cx.now_ms);
+fn delete_key_and_starts(cx: &mut Context, key: KeyName, is_last: bool) -> CommandResult<Changed> {
+    let held = cx.view().key(key)?.filter(|held| held.expires_at_ms > cx.now_ms);
     let backend_id = match held.map(|held| held.holder) {
         Some(KeyHolder::Program { name, .. }) => {
             return Err(Refusal::Held { holder: name }.into());
@@ -122,21 +116,21 @@ fn delete_key_and_starts(
     };
     // Check the limit on suspended keys now, because a command must not be refused after it has written.
     if !is_last {
-        check_room_for_rule(cx, namespace, name)?;
+        check_room_for_rule(cx, key)?;
     }
-    revoke_key_tokens(cx, namespace, name, None, None, true)?;
-    remember_deletion(cx, namespace, name)?;
+    revoke_key_tokens(cx, key, None, None, true)?;
+    remember_deletion(cx, key)?;
     // The writes have begun, so no later step may refuse the command.
-    _ = catch_refusal(change_settings(cx, namespace, name, |settings| *settings = KeySettings::default()))?;
-    cancel_unsaved_alarm(cx, namespace, name, |_| true)?;
-    if cx.view().stored_alarm(namespace, name)?.is_some() {
-        replace_alarm(cx, namespace, name, None)?;
+    _ = catch_refusal(change_settings(cx, key, |settings| *settings = KeySettings::default()))?;
+    cancel_unsaved_alarm(cx, key, |_| true)?;
+    if cx.view().stored_alarm(key)?.is_some() {
+        replace_alarm(cx, key, None)?;
     }
-    change_rules(cx, namespace, name, |rules| rules.is_suspended = !is_last)?;
-    drop_keep(cx, namespace, name)?;
+    change_rules(cx, key, |rules| rules.is_suspended = !is_last)?;
+    drop_keep(cx, key)?;
     if is_last {
         // Forget the last backend, so that a new key of this name does not inherit its output or template.
-        cx.txn.delete(Table::FailedStarts, row_keys::pair(namespace, name));
+        cx.txn.delete(Table::FailedStarts, row_keys::key(key));
     }
     if let Some(id) = backend_id {
         _ = catch_refusal(terminate(cx, &id, TerminationKind::Hard, TerminationReason::External))?;

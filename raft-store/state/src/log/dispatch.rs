@@ -29,7 +29,7 @@ use holdfast_keys::{
 };
 use holdfast_tables::{StateError, Table, row_keys};
 use holdfast_types::time::{ClusterTime, WallTime};
-use holdfast_types::{KeyConfig, StartCause};
+use holdfast_types::{KeyConfig, KeyName, StartCause};
 
 /// Runs the rule of `command`, and encodes its result or its refusal.
 pub(super) fn dispatch(cx: &mut Context, command: &Command) -> Result<Outcome, StateError> {
@@ -58,15 +58,16 @@ fn run_rule(cx: &mut Context, command: &Command) -> CommandResult<Outcome> {
         }
         Command::DeleteTemplate { name } => delete_template(cx, name)?.into(),
         Command::Keep { key, template: Some(template) } => keep_key(cx, key, template)?.into(),
-        Command::Keep { key, template: None } => unkeep_key(cx, key)?.into(),
+        Command::Keep { key, template: None } => unkeep_key(cx, key.as_name())?.into(),
         Command::RevokeKeyTokens { namespace, name, user, issuer, closes } => {
-            revoke_key_tokens(cx, namespace, name, user.as_deref(), issuer.as_deref(), *closes)?.into()
+            let key = KeyName { namespace, name };
+            revoke_key_tokens(cx, key, user.as_deref(), issuer.as_deref(), *closes)?.into()
         }
         Command::SetAllowRenew { namespace, name, allow } => {
-            apply_allow_renew(cx, namespace, name, *allow)?.into()
+            apply_allow_renew(cx, KeyName { namespace, name }, *allow)?.into()
         }
         Command::RevokeKey { namespace, name } => {
-            revoke_key(cx, namespace, name)?.map(|()| Changed(true))?.into()
+            revoke_key(cx, KeyName { namespace, name })?.map(|()| Changed(true))?.into()
         }
         Command::RegisterDrone(register) => register_drone(cx, register)?.into(),
         Command::Heartbeats(items) => record_heartbeats(cx, items)?.into(),
@@ -104,7 +105,9 @@ fn run_rule(cx: &mut Context, command: &Command) -> CommandResult<Outcome> {
         Command::ClaimManaged { lock, claim, attempt } => {
             apply_managed_claim(cx, lock, *claim, *attempt)?.into()
         }
-        Command::Withdraw { namespace, name, what } => apply_withdrawal(cx, namespace, name, what)?.into(),
+        Command::Withdraw { namespace, name, what } => {
+            apply_withdrawal(cx, KeyName { namespace, name }, what)?.into()
+        }
         Command::RenewLock(held) => renew_lock(cx, held)??.into(),
         Command::RenewLocks { client, steps } => renew_locks(cx, client, steps)?.into(),
         Command::Unlock(held) => WasHeld(unlock(cx, held)?).into(),
@@ -160,5 +163,5 @@ fn apply_item(cx: &mut Context, command: &FromDrone) -> Result<Outcome, StateErr
 }
 
 fn files_changed(cx: &mut Context, key: &KeyConfig) -> Result<(), StateError> {
-    settle_unsaved_alarm(cx, &key.namespace, &key.name, None).map(drop)
+    settle_unsaved_alarm(cx, key.as_name(), None).map(drop)
 }

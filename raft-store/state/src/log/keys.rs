@@ -11,6 +11,7 @@ use holdfast_keys::{
     claim_lock, mark_managed, renew_keys, renew_round, set_allow_renew, withdraw,
 };
 use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 /// Returns the idempotency key that marks lock request `claim` as withdrawn. It contains a space, so it
 /// cannot clash with a caller's key.
@@ -34,21 +35,20 @@ pub(super) fn apply_managed_claim(
     let grant = apply_claim(cx, lock, id, attempt)?;
     // Mark the lock as released by its own program (managed) on a retry too, since the first attempt may
     // predate the format level that records this.
-    mark_managed(cx, &lock.key)?;
+    mark_managed(cx, lock.key.as_name())?;
     Ok(grant)
 }
 
 pub(super) fn apply_withdrawal(
     cx: &mut Context,
-    namespace: &str,
-    name: &str,
+    key: KeyName,
     what: &Withdrawal,
 ) -> Result<WasHeld, StateError> {
-    let is_freed = withdraw(cx, namespace, name, what)?;
+    let is_freed = withdraw(cx, key, what)?;
     match what {
         // Forget the recorded grant, so that a retry acquires the key again instead of being refused.
         Withdrawal::Attempt { recorded_as: Some(record), .. } if is_freed => {
-            forget_response(cx, &record_name(namespace, record))?
+            forget_response(cx, &record_name(key.namespace, record))?
         }
         // Record the withdrawal: an attempt to take the lock may still be in flight, or queued in a proxy.
         Withdrawal::Claim(id) if cx.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
@@ -84,15 +84,10 @@ pub(super) fn renew_locks(
 }
 
 /// Allows or prevents a key's renewal. Also resumes or suspends its starts, even if the key is free.
-pub(super) fn apply_allow_renew(
-    cx: &mut Context,
-    namespace: &str,
-    name: &str,
-    allow: bool,
-) -> CommandResult<Changed> {
-    let held = cx.view().key(namespace, name)?;
-    let suspension = suspend(cx, namespace, name, held.as_ref(), !allow)?;
+pub(super) fn apply_allow_renew(cx: &mut Context, name: KeyName, allow: bool) -> CommandResult<Changed> {
+    let held = cx.view().key(name)?;
+    let suspension = suspend(cx, name, held.as_ref(), !allow)?;
     let Some(key) = held else { return suspension.ok_or(Refusal::NoSuchKey.into()) };
-    let is_change = set_allow_renew(cx, namespace, name, key, allow)?;
+    let is_change = set_allow_renew(cx, name, key, allow)?;
     Ok(Changed(is_change || matches!(suspension, Some(Changed(true)))))
 }

@@ -28,7 +28,7 @@ pub(crate) fn acquire_for_backend(
     cause: StartCause,
 ) -> CommandResult<Acquisition> {
     let key = &acquire.key;
-    let expired = match cx.view().key(&key.namespace, &key.name)? {
+    let expired = match cx.view().key(key.as_name())? {
         Some(held) if held.expires_at_ms > cx.now_ms => {
             let id = holder_id(key, held)?;
             return Ok(acquisition_of(&id, cx.view().known_backend(&id)?));
@@ -41,7 +41,7 @@ pub(crate) fn acquire_for_backend(
     }
     let failed = cx.view().failed_start(key)?;
     if template.is_none() {
-        if cx.view().key_rules(&key.namespace, &key.name)?.keep.is_some() {
+        if cx.view().key_rules(key.as_name())?.keep.is_some() {
             return Err(Refusal::Kept.into());
         }
         if let Some(refusal) = failed.as_ref().and_then(|(id, failed)| failed.backoff_refusal(id, cx.now_ms))
@@ -106,7 +106,7 @@ pub(crate) fn acquire_for_backend(
     };
     let backend = assign_key(cx, key, expired, spawn, drone, base)?;
     if has_last {
-        cx.txn.delete(Table::FailedStarts, row_keys::pair(&key.namespace, &key.name));
+        cx.txn.delete(Table::FailedStarts, row_keys::key(key.as_name()));
     }
     index_backend(cx, &spawn.backend_id, &backend, acquire.is_confined)?;
     let holder = Box::new(holder_of(&spawn.backend_id, backend));

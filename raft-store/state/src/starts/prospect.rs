@@ -63,9 +63,9 @@ pub impl<R: ReadState> View<R> {
         if let Some(found) = self.find_backend(key, Some(name), now_ms)? {
             return Ok(StartDecision::Held(found));
         }
-        let mut rules = self.key_rules(&key.namespace, &key.name)?;
+        let mut rules = self.key_rules(key.as_name())?;
         // Do not start a key for the alarm of a deleted template. Such alarms are deleted only gradually.
-        if rules.is_by_alarm && self.alarm(&key.namespace, &key.name)?.is_none() {
+        if rules.is_by_alarm && self.alarm(key.as_name())?.is_none() {
             rules.keep = None;
         }
         let refusal = match rules.keep {

@@ -45,7 +45,7 @@ pub(crate) fn start_template(
     // Extend the idle limit, so that it cannot end a backend before its trial is over.
     let watch_seconds = trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
     let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
-    let rules = cx.view().key_rules(&key.namespace, &key.name)?;
+    let rules = cx.view().key_rules(key.as_name())?;
     let is_kept = rules.operators_keep().is_some();
     let cause = match start.by {
         _ if rules.keep.is_some() && has_rung(cx, key, name)? => StartCause::Alarm,
@@ -57,7 +57,7 @@ pub(crate) fn start_template(
         ChoiceKind::FirstStart => undo_for(cx, key, &start.backend_id, &template)?,
         _ => None,
     };
-    let mut settings = cx.view().key_settings(&key.namespace, &key.name)?;
+    let mut settings = cx.view().key_settings(key.as_name())?;
     settings.env.retain(|variable, _| template.key_env.contains(variable));
     let spawn = Spawn {
         backend_id: start.backend_id.clone(),
@@ -109,7 +109,7 @@ pub(crate) fn start_template(
 fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
     let mut candidates = candidates.clone();
     if cx.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {
-        let keep = cx.view().key_rules(&key.namespace, &key.name)?.keep;
+        let keep = cx.view().key_rules(key.as_name())?.keep;
         let failed = match keep.filter(|keep| keep.quick_ends > 0).and_then(|keep| keep.last_backend) {
             Some(id) => cx.view().backend(&id)?,
             None => cx.view().failed_start(key)?.map(|(_, failed)| failed),

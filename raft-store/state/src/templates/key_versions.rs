@@ -36,7 +36,7 @@ impl KeyVersions {
 #[ext(KeyVersionReads)]
 pub impl<R: ReadState> View<R> {
     fn key_versions(&self, key: &KeyConfig) -> Result<Option<KeyVersions>, StateError> {
-        self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))
+        self.read(Table::KeyVersions, &row_keys::key(key.as_name()))
     }
 
     /// Returns the key's version history, if it belongs to `template`.
@@ -137,7 +137,7 @@ pub(crate) fn change_key_versions(
     if new == old {
         return Ok(());
     }
-    let row = row_keys::pair(&key.namespace, &key.name);
+    let row = row_keys::key(key.as_name());
     if let Some(entry) = old.index_entry(&row) {
         cx.txn.delete(Table::VersionKeys, entry);
     }

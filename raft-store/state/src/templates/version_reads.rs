@@ -67,9 +67,8 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the version on trial if this free key may try it. Both versions must allow its namespace.
     fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
-        let is_for_key = |trial: &Trial| {
-            trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
-        };
+        let is_for_key =
+            |trial: &Trial| trial.key.as_ref().is_none_or(|only| only.as_name() == key.as_name());
         let Some(trial) = self.trial(name)?.filter(|trial| trial.backend_id.is_none() && is_for_key(trial))
         else {
             return Ok(None);
@@ -82,8 +81,7 @@ pub impl<R: ReadState> View<R> {
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
         // A key that has served requests with the version on trial cannot go back to the current version.
-        let versions: Option<KeyVersions> =
-            self.read(Table::KeyVersions, &row_keys::pair(&key.namespace, &key.name))?;
+        let versions: Option<KeyVersions> = self.read(Table::KeyVersions, &row_keys::key(key.as_name()))?;
         let has_served = versions.is_some_and(|versions| versions.served() == Some(trial.version));
         if (has_just_tried && !has_served) || self.template_in(&key.namespace, name)?.is_none() {
             return Ok(None);

@@ -45,11 +45,11 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut namespaces: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for (row, bytes) in rows(Table::Alarms) {
         let alarm: AlarmRecord = decode(&bytes).unwrap();
-        let (namespace, name) = row_keys::split_pair(&row).unwrap();
-        *namespaces.entry(row_keys::pair(namespace, "")).or_default() += 1;
+        let key = row_keys::split_key(&row).unwrap();
+        *namespaces.entry(row_keys::pair(key.namespace, "")).or_default() += 1;
         let indexed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
         let entry = row_keys::due_start(&alarm.template, alarm.template_id, indexed_at_ms, &row);
-        let is_void = view.alarm(namespace, name).unwrap().is_none();
+        let is_void = view.alarm(key).unwrap().is_none();
         if is_void || alarm.rung_index.is_none() {
             let of = row_keys::template_version(&alarm.template, alarm.template_id);
             let cursor = state.get(Table::AlarmCursors, &of).unwrap();
@@ -60,7 +60,7 @@ pub(super) fn tables_agree(state: &MemState) {
             assert!(counts.should_ring(0), "the void {alarm:?} would stay: {counts:?}");
         }
         if alarm.rung_index.is_some() {
-            assert!(view.key_rules(namespace, name).unwrap().keep.is_some(), "{alarm:?} keeps no key");
+            assert!(view.key_rules(key).unwrap().keep.is_some(), "{alarm:?} keeps no key");
             rung.insert(row, alarm);
         } else {
             assert!(counts.should_ring(indexed_at_ms), "{alarm:?} would be late: {counts:?}");

@@ -59,7 +59,7 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut homes = BTreeSet::new();
     let mut collections = BTreeSet::new();
     for (key, record) in &records {
-        let row = row_keys::pair(&key.namespace, &key.name);
+        let row = row_keys::key(key.as_name());
         let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
         assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
         // An accepted loss can leave a closed record without a head, and a move passes that loss on to the
@@ -86,7 +86,7 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut log = BTreeSet::new();
     for (key, required) in view.required_saves(None, usize::MAX).unwrap() {
         assert!(required.index <= view.copies().unwrap().last_save_index, "{required:?}");
-        log.insert(row_keys::timed(required.index, &row_keys::pair(&key.namespace, &key.name)));
+        log.insert(row_keys::timed(required.index, &row_keys::key(key.as_name())));
     }
     assert_eq!(index(Table::RequiredSaveLog), log);
     for (url, store) in &stores {

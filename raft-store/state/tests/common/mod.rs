@@ -29,10 +29,10 @@ use holdfast_tables::clock::Stamp;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
-use holdfast_types::ListedBackend;
 use holdfast_types::{
     BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
+use holdfast_types::{KeyName, ListedBackend};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The lease of most tests: 30 / 40 / 50 / 60 s.
@@ -126,6 +126,11 @@ pub fn form(lease: LeaseConfig, terminated_keep_ms: u64) -> Command {
         admin_digest: None,
         max_ttl_ms: None,
     })
+}
+
+/// Names a key of the default namespace.
+pub fn key_named(name: &str) -> KeyName<'_> {
+    KeyName { namespace: "", name }
 }
 
 pub fn key(name: &str, tag: &str) -> KeyConfig {
@@ -350,7 +355,7 @@ pub fn tables_agree(state: &MemState) {
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
         let (namespace, name_of_key) = row_keys::split_pair(name).unwrap();
-        if let Some((renewer, id)) = key.paged(namespace, name_of_key) {
+        if let Some((renewer, id)) = key.paged(KeyName { namespace, name: name_of_key }) {
             let lease = leases.remove(&(renewer.page(id), id.to_owned())).unwrap();
             let rounds = View(state).rounds(renewer).unwrap();
             assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
@@ -368,7 +373,7 @@ pub fn tables_agree(state: &MemState) {
         let KeyHolder::Backend { id, drone_id } = &key.holder else { continue };
         let backend = &backends[id];
         assert_eq!((backend.token, backend.drone.id), (key.token, *drone_id));
-        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), name);
+        assert_eq!(row_keys::key(backend.key.as_name()), name);
         assert!(
             backend.state().status() < BackendStatus::Terminated
                 || backend.drone.data_id.is_none() && backend.drone.presence == Presence::Leaving,
@@ -393,10 +398,8 @@ pub fn tables_agree(state: &MemState) {
         }
         assert!(has_ranks || backend.start.is_none(), "levels 1 and 2 cannot store {backend:?}");
         assert!(backend.history.windows(2).all(|w| w[0].1.status() < w[1].1.status() && w[0].0 <= w[1].0));
-        let held_by_it = View(state)
-            .key(&backend.key.namespace, &backend.key.name)
-            .unwrap()
-            .is_some_and(|key| key.backend_id() == Some(id));
+        let held_by_it =
+            View(state).key(backend.key.as_name()).unwrap().is_some_and(|key| key.backend_id() == Some(id));
         if backend.state().status() == BackendStatus::Terminated {
             if held_by_it {
                 continue;
@@ -497,8 +500,8 @@ pub fn tables_agree(state: &MemState) {
         let backend = &backends[std::str::from_utf8(id).unwrap()];
         assert!(has_ranks || (backend.failed_starts > 0 && backend.failed_to_start()));
         assert_eq!(backend.state().status(), BackendStatus::Terminated);
-        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), key);
-        let held = View(state).key(&backend.key.namespace, &backend.key.name).unwrap();
+        assert_eq!(row_keys::key(backend.key.as_name()), key);
+        let held = View(state).key(backend.key.as_name()).unwrap();
         assert!(held.is_none_or(|held| has_ranks && held.backend_id().is_none()));
     }
 

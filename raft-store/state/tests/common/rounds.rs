@@ -5,6 +5,7 @@ use holdfast_state::backends::{BackendReads, Presence};
 use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::FORMAT_LEVEL_ROUNDS;
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
+use holdfast_types::KeyName;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn tables_agree(state: &MemState) {
@@ -21,12 +22,12 @@ pub fn tables_agree(state: &MemState) {
             match renewer {
                 Renewer::Drone(drone_id) => {
                     let backend = view.backend(lease.id.as_str()).unwrap().unwrap();
-                    let key = view.key(&backend.key.namespace, &backend.key.name).unwrap().unwrap();
+                    let key = view.key(backend.key.as_name()).unwrap().unwrap();
                     assert!(key.allow_renew && backend.drone.presence != Presence::Leaving, "{lease:?}");
                     assert_eq!((backend.drone.id, backend.ttl_ms), (drone_id, own_ttl_ms), "{lease:?}");
                 }
                 Renewer::Client { namespace, .. } => {
-                    let key = view.key(namespace, lease.id.as_str()).unwrap().unwrap();
+                    let key = view.key(KeyName { namespace, name: lease.id.as_str() }).unwrap().unwrap();
                     let KeyHolder::Program { expiry_ms, .. } = key.holder else { panic!("{key:?}") };
                     assert!(key.allow_renew, "{lease:?}");
                     assert_eq!(view.cluster().unwrap().unwrap().own_ttl_ms(Some(expiry_ms)), own_ttl_ms);

@@ -7,7 +7,7 @@ use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::files::{self, STORE};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{CONNECT, keep, put, start, template};
-use crate::common::{LEASE, key};
+use crate::common::{LEASE, key, key_named};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_state::alarms::{AlarmReads, AlarmRecord, LATER_ALARMS_MAX, LaterAlarm};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, Launch};
@@ -231,7 +231,7 @@ impl World {
 
     /// Who holds a key is checked by the model of leases.
     fn held(&self, key: Name) -> Option<KeyRecord> {
-        self.fleet.replica.view().key("", key).unwrap()
+        self.fleet.replica.view().key(key_named(key)).unwrap()
     }
 
     /// Returns whether the template exists, and did so at the log index `known_at`.
@@ -512,14 +512,18 @@ fn alarms_ring_change_and_end_only_for_their_reasons() {
             let view = world.fleet.replica.view();
             let so_far = &ops[..=step];
             for key in KEYS {
-                assert_eq!(view.alarm("", key).unwrap().as_ref(), world.alarms.get(key), "{key}: {so_far:?}");
-                let unsaved = view.unsaved_alarm("", key).unwrap().map(|it| (it.at_ms, it.token));
+                assert_eq!(
+                    view.alarm(key_named(key)).unwrap().as_ref(),
+                    world.alarms.get(key),
+                    "{key}: {so_far:?}"
+                );
+                let unsaved = view.unsaved_alarm(key_named(key)).unwrap().map(|it| (it.at_ms, it.token));
                 assert_eq!(
                     unsaved,
                     world.unsaved.get(key).map(|it| (it.at_ms, it.token)),
                     "{key}: {so_far:?}"
                 );
-                let rules = view.key_rules("", key).unwrap();
+                let rules = view.key_rules(key_named(key)).unwrap();
                 let kept = rules.operators_keep().map(|keep| keep.template.as_str());
                 assert_eq!(kept, world.kept.get(key).copied(), "{key}: {so_far:?}");
             }

@@ -3,7 +3,7 @@
 use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
 use super::templates::Rules;
-use crate::common::{Replica, form, key, plain, spawn, with_ceiling, with_level};
+use crate::common::{Replica, form, key, key_named, plain, spawn, with_ceiling, with_level};
 use holdfast_keys::{KeyReads, KeyRecord, RenewKey, page_number};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
 use holdfast_state::entry::{Outcome, Refusal};
@@ -207,7 +207,7 @@ impl Sim {
         });
         let view = self.replica.view();
         let is_held = |at: usize, token| {
-            view.key("", &key_name(at)).unwrap().is_some_and(|key: KeyRecord| key.token == token)
+            view.key(key_named(&key_name(at))).unwrap().is_some_and(|key: KeyRecord| key.token == token)
         };
         // What a Plane drone has reported as ended may still hold its key, until that expires.
         let freed = self.model.iter().filter(|(at, held)| held.drone == drone && !is_held(**at, held.token));

@@ -16,7 +16,7 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads};
-use holdfast_types::{AccessGrant, AccessRole, KeyConfig};
+use holdfast_types::{AccessGrant, AccessRole, KeyConfig, KeyName};
 use proptest::prelude::*;
 use proptest::sample::{Index, select, subsequence};
 use proptest::strategy::ValueTree;
@@ -161,7 +161,7 @@ impl World {
                 assert_eq!(is_missing, !self.serves(self.current(), namespace));
             }
             &Op::End(namespace) => {
-                let held = self.fleet.replica.view().key(namespace, "k").unwrap();
+                let held = self.fleet.replica.view().key(KeyName { namespace, name: "k" }).unwrap();
                 if let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) {
                     self.fleet.stop(id);
                 }
@@ -222,10 +222,13 @@ impl World {
         }
         let view = self.fleet.replica.view();
         for namespace in NAMESPACES {
-            if view.key_rules(namespace, "k").unwrap().keep.is_some()
+            if view.key_rules(KeyName { namespace, name: "k" }).unwrap().keep.is_some()
                 && self.serves(self.current(), namespace)
             {
-                assert!(view.key(namespace, "k").unwrap().is_some(), "invariant 13: {namespace:?} is down");
+                assert!(
+                    view.key(KeyName { namespace, name: "k" }).unwrap().is_some(),
+                    "invariant 13: {namespace:?} is down"
+                );
             }
         }
     }

@@ -30,7 +30,7 @@ use holdfast_tables::codec::{decode, encode};
 use holdfast_tables::{
     MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, KeyName, LeaseConfig, ListedBackend, TerminationReason};
 
 use super::commands::{self, backend_id, drone_id};
 use super::config::{Limits, Variant};
@@ -276,8 +276,8 @@ impl Machine {
                 commands::acquire(commands::KEY, drone, backend, self.limits.ttl_ms(backend))
             }
             Request::Renew { drone, backend, .. } => {
-                let holder =
-                    sound(view.key("", commands::KEY)).and_then(|key| key.backend_id().map(str::to_owned));
+                let holder = sound(view.key(KeyName { namespace: "", name: commands::KEY }))
+                    .and_then(|key| key.backend_id().map(str::to_owned));
                 match holder.filter(|_| self.is(Variant::RenewsWithoutToken)) {
                     Some(holder) => commands::renew(&view, drone, holder, None),
                     None => commands::renew(&view, drone, backend_id(backend), token(&view, backend)),
@@ -508,7 +508,7 @@ impl Machine {
             );
             Some(record.state().status())
         });
-        let is_held = sound(view.key("", commands::KEY)).is_some();
+        let is_held = sound(view.key(KeyName { namespace: "", name: commands::KEY })).is_some();
         let has_spawns = rows.rows().any(|((table, _), _)| *table == Table::Actions);
         let digest = digest.finish();
         let next_index = 1 + indexes(&rows).len() as u64;
@@ -537,7 +537,7 @@ fn token(view: &View<&MemState>, backend: BackendNumber) -> Option<u64> {
 /// Judges an outcome by the state before it.
 fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) -> Effect {
     let view = before.view();
-    let held = sound(view.key("", commands::KEY));
+    let held = sound(view.key(KeyName { namespace: "", name: commands::KEY }));
     match (request, outcome) {
         (
             Request::Acquire { .. },

@@ -14,6 +14,7 @@ use holdfast_state::backends::{BackendReads, DroneReads, Spawn, Workload};
 use holdfast_state::entry::{Holder, Outcome, Refusal, catch_refusal};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, StartFilesReads, Wanted};
+use holdfast_types::KeyName;
 use holdfast_types::files::FilesConfig;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -108,7 +109,9 @@ fn refused(why: impl ToString) -> Connected {
 
 async fn round(controller: &Controller, request: &Connect) -> Result<ConnectState, Connected> {
     let now_ms = controller.now_ms();
-    let held = controller.state.read(|view| view.key("", &request.key).expect("the state can be read"));
+    let held = controller
+        .state
+        .read(|view| view.key(KeyName { namespace: "", name: &request.key }).expect("the state can be read"));
     if held.is_some_and(|key| key.expires_at_ms > now_ms)
         && let Some(step) = look(controller, request).await?.0
     {

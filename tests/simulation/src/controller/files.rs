@@ -13,6 +13,7 @@ use holdfast_keys::KeyReads;
 use holdfast_state::entry::Outcome;
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
 use holdfast_state::log::Command;
+use holdfast_types::KeyName;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +75,10 @@ pub async fn respond_to_query(
 }
 
 fn reply(controller: &Controller, key: &str, verdict: Verdict, record: FilesRecord) -> FilesReply {
-    let held = controller.state.read(|view| view.key("", key)).expect("the state can be read");
+    let held = controller
+        .state
+        .read(|view| view.key(KeyName { namespace: "", name: key }))
+        .expect("the state can be read");
     let held_by = held.filter(|held| held.expires_at_ms > controller.now_ms()).map(|held| held.token);
     FilesReply {
         verdict,

@@ -14,6 +14,7 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_tables::View;
+use holdfast_types::KeyName;
 use std::collections::BTreeMap;
 
 /// An alarm that was acknowledged.
@@ -138,8 +139,11 @@ impl AlarmsAreDone {
     fn compare(&mut self, key: &str, command: Option<&AlarmCommand>, committed: &Committed<'_>) -> Check {
         let Some(alarms) = self.keys.get_mut(key) else { return Ok(()) };
         let view = View(committed.rows);
-        let after = view.alarm("", key).expect("the state can be read");
-        let unsaved_ms = view.unsaved_alarm("", key).expect("the state can be read").map(|it| it.at_ms);
+        let after = view.alarm(KeyName { namespace: "", name: key }).expect("the state can be read");
+        let unsaved_ms = view
+            .unsaved_alarm(KeyName { namespace: "", name: key })
+            .expect("the state can be read")
+            .map(|it| it.at_ms);
         let before = std::mem::replace(&mut alarms.stored, after.clone());
         let mut known = times(before.as_ref());
         let stored_unsaved_ms = std::mem::replace(&mut alarms.stored_unsaved_ms, unsaved_ms);

@@ -7,6 +7,7 @@ use super::keys::Keys;
 use holdfast_keys::KeyReads;
 use holdfast_state::log::Command;
 use holdfast_tables::View;
+use holdfast_types::KeyName;
 
 /// `keys` has followed the entry.
 pub fn committed(committed: &Committed<'_>, keys: &Keys) -> Result<(), String> {
@@ -16,7 +17,9 @@ pub fn committed(committed: &Committed<'_>, keys: &Keys) -> Result<(), String> {
     }
     for held in keys.all_held() {
         // All simulated keys are in the default namespace.
-        let stored = View(committed.rows).key("", &held.key).expect("the state can be read");
+        let stored = View(committed.rows)
+            .key(KeyName { namespace: "", name: &held.key })
+            .expect("the state can be read");
         let stored_ms = stored.map(|key| key.expires_at_ms);
         if stored_ms != Some(held.expires_at_ms) {
             return Err(format!("key {} expires at {stored_ms:?} in the state: {held:?}", held.key));

@@ -10,6 +10,7 @@ use crate::invariants::{has_wrong_clock, observe};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::kept::KeptReads;
 use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 const POLL_NS: u64 = 200 * MS;
 /// A slower leader does not count as a majority. `progress` bounds how long it may lead.
@@ -93,7 +94,7 @@ impl World {
 fn is_held_back(key: &str, leader: &Controller) -> Result<bool, StateError> {
     let now_ms = leader.state.cluster_time_ms();
     leader.state.read(|view| {
-        let due = view.key_rules("", key)?.keep.and_then(|keep| keep.due);
+        let due = view.key_rules(KeyName { namespace: "", name: key })?.keep.and_then(|keep| keep.due);
         Ok(due.is_some_and(|due| due.at_ms > now_ms) || view.quarantine_left_ms(now_ms)?.is_some())
     })
 }

@@ -12,7 +12,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{MemState, Table, View, row_keys};
-use holdfast_types::{KeyConfig, LeaseConfig};
+use holdfast_types::{KeyConfig, KeyName, LeaseConfig};
 
 use super::{Limits, TICK_MS};
 use crate::leases::commands::{self, backend_id, drone_id};
@@ -132,7 +132,7 @@ impl Store {
     pub fn held(&self, of: &[Key]) -> Vec<Option<Held>> {
         let view = self.view();
         let read = |key: &Key| {
-            let record = sound(view.key("", &key.name))?;
+            let record = sound(view.key(KeyName { namespace: "", name: &key.name }))?;
             let is_leaving = record.backend_id().is_some()
                 && sound(view.backend(&key.id))?.drone.presence == Presence::Leaving;
             Some(Held {

@@ -38,13 +38,14 @@ fn recorded(state: &Path) -> Result<BTreeMap<String, RecordedKeys>, CliError> {
     let file =
         File::open(state).map_err(|error| CliError::io(format!("reading {}", state.display()), error))?;
     let mut stores = BTreeMap::<String, RecordedKeys>::new();
-    holdfast_backup::each_files_record(BufReader::new(file), |namespace, name, record| {
+    holdfast_backup::each_files_record(BufReader::new(file), |key, record| {
         if record.head.is_some() {
             let mut checkpoints = record.checkpoints.saves;
-            checkpoints.retain(|checkpoint, save| !is_temporary(namespace, checkpoint, save));
+            checkpoints.retain(|checkpoint, save| !is_temporary(key.namespace, checkpoint, save));
             let checkpoints = checkpoints.into_values().collect();
             let saves = RecordedSaves { head: record.head, checkpoints };
-            stores.entry(record.store).or_default().insert((namespace.to_owned(), name.to_owned()), saves);
+            let key = (key.namespace.to_owned(), key.name.to_owned());
+            stores.entry(record.store).or_default().insert(key, saves);
         }
     })
     .map_err(|error| CliError::Failed(error.to_string()))?;
