@@ -5,6 +5,7 @@ use holdfast_state::backends::{
     BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord, Workload,
 };
 use holdfast_tables::ClusterRecord;
+use holdfast_types::DroneId;
 
 /// A cluster with the default lease.
 pub fn cluster() -> ClusterRecord {
@@ -70,7 +71,7 @@ pub fn start(cause: StartCause) -> StartRecord {
 pub fn backend() -> BackendRecord {
     BackendRecord {
         key: KeyConfig { name: "k".into(), ..KeyConfig::default() },
-        drone: BackendDrone { id: 1, data_id: Some("m".into()), ..BackendDrone::default() },
+        drone: BackendDrone { id: DroneId(1), data_id: Some("m".into()), ..BackendDrone::default() },
         token: 9,
         ..BackendRecord::default()
     }

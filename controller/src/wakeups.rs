@@ -8,6 +8,7 @@
 
 use holdfast_keys::Renewal;
 use holdfast_state::entry::Wakeup;
+use holdfast_types::DroneId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ const RENEWALS_MAX: usize = 65_536;
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Topic {
     /// This drone's pending actions or its session have changed.
-    Drone(i32),
+    Drone(DroneId),
     /// The state of this backend has changed.
     Backend(String),
     /// This key may have become free.
@@ -169,15 +170,17 @@ mod tests {
     #[tokio::test]
     async fn only_the_topics_own_tasks_are_woken_and_no_topic_is_left_behind() {
         let wakeups = Wakeups::default();
-        let mut one = wakeups.subscribe(Topic::Drone(1));
-        let mut two = wakeups.subscribe(Topic::Drone(2));
-        wakeups.wake(&[Wakeup::Actions { drone_id: 1 }]);
+        let mut one = wakeups.subscribe(Topic::Drone(DroneId(1)));
+        let mut two = wakeups.subscribe(Topic::Drone(DroneId(2)));
+        wakeups.wake(&[Wakeup::Actions { drone_id: DroneId(1) }]);
         assert!(one.changed().now_or_never().is_some());
         assert!(one.changed().now_or_never().is_none());
         assert!(two.changed().now_or_never().is_none());
-        assert!(wakeups.is_awaited(&Topic::Drone(1)) && !wakeups.is_awaited(&Topic::Drone(3)));
+        assert!(
+            wakeups.is_awaited(&Topic::Drone(DroneId(1))) && !wakeups.is_awaited(&Topic::Drone(DroneId(3)))
+        );
         drop((one, two));
-        assert!(!wakeups.is_awaited(&Topic::Drone(1)));
+        assert!(!wakeups.is_awaited(&Topic::Drone(DroneId(1))));
         assert!(wakeups.topics.lock().is_empty());
     }
 

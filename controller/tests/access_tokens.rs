@@ -6,6 +6,7 @@ use holdfast_api::AccessRole;
 use holdfast_controller::config::Access;
 use holdfast_state::access::AccessReads;
 use holdfast_state::backends::DroneReads;
+use holdfast_types::DroneId;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -213,7 +214,7 @@ async fn a_drone_token_opens_a_socket_under_one_name() {
     assert_eq!(other.closed().await, 4400);
     let _drone = server.drone_with_token(&secret, "dr-a").await;
     server.wait_for_drone("dr-a").await;
-    assert_eq!(server.store.local().view.drones(0, 10).unwrap().len(), 1);
+    assert_eq!(server.store.local().view.drones(DroneId(0), 10).unwrap().len(), 1);
     server.stop().await;
 }
 

@@ -3,7 +3,7 @@
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
 use holdfast_keys::{KeyReads, Round};
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn renew(drone: &mut Drone, items: &[Value]) -> Vec<String> {
 }
 
 fn round(server: &Server) -> Round {
-    let rounds = server.store.local().view.rounds(1).unwrap().rounds;
+    let rounds = server.store.local().view.rounds(DroneId(1)).unwrap().rounds;
     assert_eq!(rounds.len(), 1, "{rounds:?}");
     rounds[0]
 }

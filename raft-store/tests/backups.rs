@@ -21,7 +21,8 @@ use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, 
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, KeyName, SecretText,
+    AccessGrant, AccessRole, BackendStatus, DroneCondition, DroneId, FilesCondition, KeyConfig, KeyName,
+    SecretText,
 };
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -67,7 +68,7 @@ pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
 }
 
 /// A cluster of one member and the id of its drone, whose session is `s1`.
-async fn single() -> (Cluster, i32) {
+async fn single() -> (Cluster, DroneId) {
     let mut cluster = Cluster::plan_members(1, 10_000);
     cluster.form().await;
     let drone_id = drone(cluster.store(1), "s1").await;

@@ -10,7 +10,7 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{CHECKSUM_EVERY, ChecksumSplit, Table, row_keys};
-use holdfast_types::{KeyName, LeaseConfig};
+use holdfast_types::{DroneId, KeyName, LeaseConfig};
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ const SNAPSHOT_EVERY: u64 = 64;
 /// A cluster with one key, "held", that a drone renews.
 struct Cluster {
     replicas: replicas::Cluster,
-    drone_id: i32,
+    drone_id: DroneId,
 }
 
 impl Deref for Cluster {
@@ -54,7 +54,7 @@ impl Cluster {
             expiry_ms: 600_000,
         };
         replicas.form().await;
-        let mut this = Self { replicas, drone_id: 0 };
+        let mut this = Self { replicas, drone_id: DroneId(0) };
         let registered = this.propose(1, replicas::register("s1")).await;
         let Outcome::Registered { drone_id } = registered else { panic!("not registered: {registered:?}") };
         this.drone_id = drone_id;

@@ -13,6 +13,7 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
+use holdfast_types::DroneId;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -77,7 +78,7 @@ impl Proxy {
 }
 
 /// Renews without pause until told to stop; says how many entries that were.
-fn keep_writing(store: Store, drone_id: i32, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
+fn keep_writing(store: Store, drone_id: DroneId, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
     tokio::spawn(async move {
         let mut entries = 0;
         while !stop.load(Ordering::Relaxed) {

@@ -11,6 +11,7 @@ use holdfast_api::code::{
 };
 use holdfast_api::files_socket::FilesFailure;
 use holdfast_state::backends::DroneRecord;
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -36,7 +37,7 @@ impl CodeRelay {
         app: &App,
         template: &str,
         store: &str,
-        mut drones: Vec<(i32, DroneRecord)>,
+        mut drones: Vec<(DroneId, DroneRecord)>,
     ) -> Result<Self, Failure> {
         drones.retain(|(_, drone)| drone.scheduling().condition.mounts_code);
         let drones = StoreDrones::of(app, store, drones).map_err(|_| {

@@ -14,12 +14,13 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::{CodeAction, CodeReads, FileReads};
 use holdfast_tables::{StateError, row_keys};
+use holdfast_types::DroneId;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
 
-type Drones = Vec<(i32, DroneRecord)>;
+type Drones = Vec<(DroneId, DroneRecord)>;
 
 struct UnneededCode {
     template: String,

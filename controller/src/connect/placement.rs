@@ -10,6 +10,7 @@ use holdfast_state::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, Start};
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 /// The fields of a command that say where its backend may run. The default names no drone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Placement {
-    pub(super) candidates: Vec<i32>,
+    pub(super) candidates: Vec<DroneId>,
     pub(super) program: String,
     pub(super) memory_bytes: u64,
     pub(super) trial_version: Option<u64>,

@@ -2,6 +2,7 @@
 //! out, this makes placement avoid them, and lets a restarted drone take its name back.
 
 use holdfast_state::entry::Wakeup;
+use holdfast_types::DroneId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ const KEPT: Duration = Duration::from_secs(15);
 
 /// The time at which each drone's session closed, by drone id.
 #[derive(Debug, Clone, Default)]
-pub struct ClosedSessions(Arc<Mutex<HashMap<i32, Instant>>>);
+pub struct ClosedSessions(Arc<Mutex<HashMap<DroneId, Instant>>>);
 
 impl ClosedSessions {
     pub fn follow(&self, effects: &[Wakeup]) {
@@ -32,7 +33,7 @@ impl ClosedSessions {
         }
     }
 
-    pub fn contains(&self, drone_id: i32) -> bool {
+    pub fn contains(&self, drone_id: DroneId) -> bool {
         self.0.lock().get(&drone_id).is_some_and(|since| since.elapsed() < KEPT)
     }
 }

@@ -19,6 +19,7 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::starts::{CANDIDATES_MAX, Need, Rank, StartFilesReads, Wanted};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use spread::Mobility;
@@ -57,12 +58,12 @@ struct Pool {
     /// Drones that are full, draining or stopping, or have a wrong clock.
     closed: Vec<DroneRecord>,
     /// Capacity reserved for kept-running keys that are down, by drone id.
-    reserved: HashMap<i32, Reserved>,
+    reserved: HashMap<DroneId, Reserved>,
 }
 
 #[derive(Debug)]
 struct ListedDrone {
-    id: i32,
+    id: DroneId,
     record: DroneRecord,
     /// `None` while the drone is still connecting.
     fit: Option<Fit>,
@@ -128,9 +129,9 @@ impl DroneList {
         WantedStart { key, cluster, pool, labels, launch, own_ttl_ms, is_kept, may_wait }: WantedStart<'_>,
         mut need: Need,
         own_term: Option<u64>,
-        presence: &DronePresence<impl Fn(i32) -> bool>,
+        presence: &DronePresence<impl Fn(DroneId) -> bool>,
         rng: &mut impl RngExt,
-    ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
+    ) -> Result<Result<Vec<DroneId>, Shortage>, StateError> {
         if view.has_foreign_files(key, need.start.workload.template(), launch)? {
             return Ok(Err(Shortage::ForeignFiles));
         }
@@ -179,7 +180,7 @@ impl DroneList {
         Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
     }
 
-    fn add_all(&mut self, drones: Vec<(i32, DroneRecord)>, now_ms: u64, demand: &Demand) {
+    fn add_all(&mut self, drones: Vec<(DroneId, DroneRecord)>, now_ms: u64, demand: &Demand) {
         self.clocks = ClockCensus::of(drones.iter().map(|(_, drone)| drone), now_ms, demand);
         for (id, drone) in drones {
             self.add(id, drone, now_ms, demand);
@@ -187,7 +188,7 @@ impl DroneList {
     }
 
     /// Adds a drone unless it is silent at `now_ms` (cluster time).
-    fn add(&mut self, id: i32, record: DroneRecord, now_ms: u64, demand: &Demand) {
+    fn add(&mut self, id: DroneId, record: DroneRecord, now_ms: u64, demand: &Demand) {
         let fit = Fit::of(&record, now_ms, demand);
         if fit.is_none() && demand.is_silent(&record, now_ms) {
             return;
@@ -351,7 +352,7 @@ impl<'a> SuitableDrones<'a> {
         pool: Option<&Pool>,
         drone: &ListedDrone,
         own_term: Option<u64>,
-        presence: &DronePresence<impl Fn(i32) -> bool>,
+        presence: &DronePresence<impl Fn(DroneId) -> bool>,
     ) -> Option<(bool, Rank)> {
         let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
         let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
@@ -363,7 +364,13 @@ impl<'a> SuitableDrones<'a> {
 
     /// Picks up to [`CANDIDATES_MAX`] drones of the best available rank. With `own_term`, requires a
     /// heartbeat in that term or later, as `apply` does after a long time without a leader.
-    pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl RngExt) -> Vec<i32> {
+    pub fn pick(
+        &self,
+        cluster: &str,
+        pool: &str,
+        own_term: Option<u64>,
+        rng: &mut impl RngExt,
+    ) -> Vec<DroneId> {
         self.pick_present(cluster, pool, own_term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }
 
@@ -373,9 +380,9 @@ impl<'a> SuitableDrones<'a> {
         cluster: &str,
         pool: &str,
         own_term: Option<u64>,
-        presence: &DronePresence<impl Fn(i32) -> bool>,
+        presence: &DronePresence<impl Fn(DroneId) -> bool>,
         rng: &mut impl RngExt,
-    ) -> Vec<i32> {
+    ) -> Vec<DroneId> {
         let all = self.among(cluster, pool);
         let pool = self.pool(cluster, pool);
         let ordered = |drone: &ListedDrone| Some((self.order(pool, drone, own_term, presence)?, drone.id));
@@ -387,7 +394,7 @@ impl<'a> SuitableDrones<'a> {
         let listed = |drone: &Arc<ListedDrone>| ordered(drone).filter(|(_, id)| Some(*id) != home_id);
         let sample = all.sample(rng, SAMPLE_DRONES).filter_map(listed);
         let ideal = sample.filter(|(order, _)| *order == (false, Rank::default()));
-        let picked: Vec<i32> = ideal.map(|(_, id)| id).take(CANDIDATES_MAX).collect();
+        let picked: Vec<DroneId> = ideal.map(|(_, id)| id).take(CANDIDATES_MAX).collect();
         if picked.len() == CANDIDATES_MAX {
             return picked;
         }
@@ -455,8 +462,14 @@ mod tests {
         let mut writes = Writes::new();
         writes.insert((Table::Meta, row_keys::CLUSTER.to_vec()), Some(encode(&cluster)));
         for id in 1..=count {
-            writes.insert((Table::Drones, row_keys::drone(id)), Some(encode(&drone("", Some(90), false))));
-            writes.insert((Table::DronesHeard, row_keys::timed(90, &row_keys::drone(id))), Some(Vec::new()));
+            writes.insert(
+                (Table::Drones, row_keys::drone(DroneId(id))),
+                Some(encode(&drone("", Some(90), false))),
+            );
+            writes.insert(
+                (Table::DronesHeard, row_keys::timed(90, &row_keys::drone(DroneId(id)))),
+                Some(Vec::new()),
+            );
         }
         let mut state = MemState::default();
         state.commit(writes);
@@ -475,7 +488,7 @@ mod tests {
             assert_eq!(seen, read);
             let list = DroneList::read(&view, now_ms).unwrap();
             for _ in 0..100 {
-                assert_eq!(list.any().pick("c:1", "", None, &mut rand::rng()), [SILENT + 1]);
+                assert_eq!(list.any().pick("c:1", "", None, &mut rand::rng()), [DroneId(SILENT + 1)]);
             }
         }
         let early = DroneList::read(&View(MemState::default()), 100).unwrap();
@@ -487,17 +500,18 @@ mod tests {
         let mut state = state(silent);
         let mut writes = Writes::new();
         let live = encode(&drone("", Some(now_ms - 1000), false));
-        writes.insert((Table::Drones, row_keys::drone(silent + 1)), Some(live));
-        let heard = row_keys::timed(now_ms - 1000, &row_keys::drone(silent + 1));
+        writes.insert((Table::Drones, row_keys::drone(DroneId(silent + 1))), Some(live));
+        let heard = row_keys::timed(now_ms - 1000, &row_keys::drone(DroneId(silent + 1)));
         writes.insert((Table::DronesHeard, heard), Some(Vec::new()));
         state.commit(writes);
         View(state)
     }
 
     fn collected(drones: impl IntoIterator<Item = (i32, DroneRecord)>) -> DroneList {
+        let drones = drones.into_iter().map(|(id, drone)| (DroneId(id), drone));
         let mut list = DroneList::default();
         let demand = Demand::new(holdfast_api::LeaseConfig { renew_ms: 100, ..Default::default() }, 1);
-        list.add_all(drones.into_iter().collect(), 100, &demand);
+        list.add_all(drones.collect(), 100, &demand);
         list
     }
 
@@ -506,8 +520,8 @@ mod tests {
         let measured = |percent| test_records::measured_drone(1, percent, 90);
         let picked =
             |list: &DroneList| BTreeSet::from_iter(list.any().pick("c:1", "", None, &mut rand::rng()));
-        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(0))])), [2].into());
-        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(20))])), [1, 2].into());
+        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(0))])), [DroneId(2)].into());
+        assert_eq!(picked(&collected([(1, measured(20)), (2, measured(20))])), [1, 2].map(DroneId).into());
         let alone = collected([(1, measured(20)), (2, DroneRecord { pool: "gpu".into(), ..measured(0) })]);
         assert!(picked(&alone).is_empty());
         assert_eq!(alone.any().shortage("c:1", ""), Shortage::Clock);
@@ -528,8 +542,8 @@ mod tests {
         ];
         let list = collected(drones);
         let mut rng = rand::rng();
-        assert_eq!(list.any().pick("c:1", "", None, &mut rng), vec![1]);
-        assert_eq!(list.any().pick("c:1", "gpu", None, &mut rng), vec![4]);
+        assert_eq!(list.any().pick("c:1", "", None, &mut rng), vec![DroneId(1)]);
+        assert_eq!(list.any().pick("c:1", "gpu", None, &mut rng), vec![DroneId(4)]);
         assert!(list.any().pick("c:1", "other", None, &mut rng).is_empty());
         assert!(list.any().pick("c:2", "", None, &mut rng).is_empty());
     }
@@ -540,9 +554,9 @@ mod tests {
         let list =
             collected([(1, 60), (2, 90), (3, 90)].map(|(id, at_ms)| (id, drone("", Some(at_ms), false))));
         let pick = |closed: &[i32]| {
-            let presence = DronePresence { now_ms: 100, has_closed: |id: i32| closed.contains(&id) };
+            let presence = DronePresence { now_ms: 100, has_closed: |id: DroneId| closed.contains(&id.0) };
             let picked = || list.any().pick_present("c:1", "", None, &presence, &mut rand::rng());
-            BTreeSet::from_iter(std::iter::repeat_with(picked).take(100).flatten())
+            BTreeSet::from_iter(std::iter::repeat_with(picked).take(100).flatten().map(|id| id.0))
         };
         assert_eq!([pick(&[]), pick(&[2]), pick(&[2, 3])], [[2, 3].into(), [3].into(), [1, 2, 3].into()]);
     }
@@ -559,9 +573,9 @@ mod tests {
             (4, of(offer("b", Some(2)))),
         ]);
         let pick = |labels: &Labels| list.having(labels, None).pick("c:1", "", None, &mut rand::rng());
-        assert_eq!(pick(&labels("a")), [2]);
+        assert_eq!(pick(&labels("a")), [DroneId(2)]);
         assert!(pick(&labels("b")).is_empty() && !list.having(&labels("b"), None).expects("c:1", ""));
-        assert_eq!(BTreeSet::from_iter(pick(&Labels::new())), BTreeSet::from([1, 2]));
+        assert_eq!(BTreeSet::from_iter(pick(&Labels::new())), BTreeSet::from([1, 2].map(DroneId)));
     }
 
     #[test]
@@ -571,10 +585,15 @@ mod tests {
         for (id, pool, own_leases, at_ms) in
             [(1, "", false, 10_000), (2, "", true, 7_999), (3, "", true, 8_000), (4, "old", false, 10_000)]
         {
-            list.add(id, DroneRecord { own_leases, ..drone(pool, Some(at_ms), false) }, 10_000, &demand);
+            list.add(
+                DroneId(id),
+                DroneRecord { own_leases, ..drone(pool, Some(at_ms), false) },
+                10_000,
+                &demand,
+            );
         }
         let short = list.having(&NO_LABELS, Some(6_000));
-        assert_eq!(short.pick("c:1", "", None, &mut rand::rng()), [3]);
+        assert_eq!(short.pick("c:1", "", None, &mut rand::rng()), [DroneId(3)]);
         assert!(short.expects("c:1", "") && !short.expects("c:1", "old"));
     }
 
@@ -605,14 +624,14 @@ mod tests {
             assert_ne!(picked[0], picked[1]);
             seen.extend(picked);
         }
-        assert_eq!(seen, BTreeSet::from([1, 2, 3, 4, 5]));
+        assert_eq!(seen, BTreeSet::from([1, 2, 3, 4, 5].map(DroneId)));
     }
 
     #[test]
     fn only_drones_heard_of_in_the_own_term_are_picked_if_it_is_given() {
         let drones = [(1, drone("", Some(80), false)), (2, drone("", Some(90), false))];
         let list = collected(drones);
-        assert_eq!(list.any().pick("c:1", "", Some(9), &mut rand::rng()), vec![2]);
+        assert_eq!(list.any().pick("c:1", "", Some(9), &mut rand::rng()), vec![DroneId(2)]);
         assert!(list.any().pick("c:1", "", Some(77), &mut rand::rng()).is_empty());
         assert!(list.any().expects("c:1", ""), "their next heartbeats will be of the present term");
     }
@@ -684,8 +703,11 @@ mod tests {
     fn read_with(drones: &[DroneRecord], free_keys: u8, labels: &Labels, memory_bytes: u64) -> DroneList {
         let mut writes = Writes::new();
         for (id, drone) in (1..).zip(drones) {
-            writes.insert((Table::Drones, row_keys::drone(id)), Some(encode(drone)));
-            writes.insert((Table::DronesHeard, row_keys::timed(90, &row_keys::drone(id))), Some(Vec::new()));
+            writes.insert((Table::Drones, row_keys::drone(DroneId(id))), Some(encode(drone)));
+            writes.insert(
+                (Table::DronesHeard, row_keys::timed(90, &row_keys::drone(DroneId(id)))),
+                Some(Vec::new()),
+            );
         }
         let executable = serde_json::json!({ "resource_limits": { "memory_limit_bytes": memory_bytes } });
         let template = Template {
@@ -709,7 +731,7 @@ mod tests {
     /// All drones that are picked at times, or why there is none.
     fn picked(suitable: &SuitableDrones<'_>) -> Result<Vec<i32>, Shortage> {
         let picks = (0..100).flat_map(|_| suitable.pick("c:1", "", None, &mut rand::rng()));
-        let drones = Vec::from_iter(BTreeSet::from_iter(picks));
+        let drones = Vec::from_iter(BTreeSet::from_iter(picks.map(|id| id.0)));
         if drones.is_empty() { Err(suitable.shortage("c:1", "")) } else { Ok(drones) }
     }
 
@@ -719,7 +741,7 @@ mod tests {
             with_condition(DroneCondition { is_short_of_memory: true, ..DroneCondition::default() });
         let worst_first = [with_problem(), fit(), demoted("", 101), pressed, with_memory(9, false), fit()];
         let mut need = need_of(10);
-        need.start.failed_on = vec![2];
+        need.start.failed_on = vec![DroneId(2)];
         for count in 1..=worst_first.len() {
             let list = read_with(&worst_first[..count], 0, &NO_LABELS, 0);
             assert_eq!(picked(&list.any().needing(&need, false)), Ok(vec![i32::try_from(count).unwrap()]));
@@ -731,7 +753,7 @@ mod tests {
         let list = read_with(&[demoted("", 101), demoted("other", 101), demoted("", 100)], 0, &NO_LABELS, 0);
         let mut need = need_of(0);
         assert_eq!(picked(&list.any().needing(&need, false)), Ok(vec![2, 3]));
-        need.start.failed_on = vec![9];
+        need.start.failed_on = vec![DroneId(9)];
         assert_eq!(
             picked(&list.any().needing(&need, false)),
             Ok(vec![2]),

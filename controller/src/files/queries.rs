@@ -22,6 +22,7 @@ use holdfast_state::entry::{FilesVerdict, Outcome};
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_state::log::Command;
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use rand::seq::SliceRandom;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -37,7 +38,7 @@ static SCANS: Semaphore = Semaphore::const_new(2);
 #[derive(Clone)]
 pub struct QueryingDrone {
     pub app: App,
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     pub data_id: String,
     pub store: String,
     pub is_admin: bool,

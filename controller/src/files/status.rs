@@ -12,6 +12,7 @@ use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
 use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
 use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of keys with open files that a health check or a metrics scrape reads. Also caps the count
@@ -191,7 +192,7 @@ pub fn needs_operator<R: ReadState>(
 /// so that a drain does not wait for them.
 pub fn unsaved_on<R: ReadState>(
     view: &View<R>,
-    (id, drone): (i32, &DroneRecord),
+    (id, drone): (DroneId, &DroneRecord),
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
     let Some(data_id) = &drone.data_id else { return Ok(None) };
@@ -215,7 +216,7 @@ pub fn unsaved_on<R: ReadState>(
 pub fn store_drones<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
-) -> Result<Vec<(i32, DroneRecord)>, StateError> {
+) -> Result<Vec<(DroneId, DroneRecord)>, StateError> {
     let mut found = Vec::new();
     let Some(demand) = view.demand()? else { return Ok(found) };
     view.each_recent_drone(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
@@ -249,7 +250,7 @@ pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTree
 /// Lists, by URL, the stores that are on record or offered by one of `drones` (see [`store_drones`]).
 pub fn stores<R: ReadState>(
     view: &View<R>,
-    drones: &[(i32, DroneRecord)],
+    drones: &[(DroneId, DroneRecord)],
 ) -> Result<Vec<FilesStoreInfo>, StateError> {
     let unknown = |url: &str| FilesStoreInfo {
         url: url.to_owned(),

@@ -13,6 +13,7 @@ use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::{DueUndo, FileReads, UndoReads};
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -20,7 +21,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// Delay after a failed restore.
 const RETRY: Duration = Duration::from_secs(2);
 
-type Drones = Vec<(i32, DroneRecord)>;
+type Drones = Vec<(DroneId, DroneRecord)>;
 
 /// Runs the rollbacks that are due while this controller is the leader.
 pub async fn undo_trials(app: App) {

@@ -7,6 +7,7 @@ use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
 use holdfast_state::files::FilesStoreRecord;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a silent drone without backends stays listed.
@@ -114,7 +115,7 @@ pub fn mount_bases_differ<'a>(drones: impl Iterator<Item = &'a DroneRecord>) -> 
 pub fn shown_drones<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
-) -> Result<BTreeMap<i32, DroneRecord>, StateError> {
+) -> Result<BTreeMap<DroneId, DroneRecord>, StateError> {
     let ceiling_ms = view.cluster()?.map_or(0, |cluster| cluster.ceiling_ms());
     let mut drones = BTreeMap::new();
     view.each_recent_drone(now_ms.saturating_sub(DRONE_SHOWN_MS.max(ceiling_ms)), |id, drone| {

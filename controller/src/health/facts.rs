@@ -17,6 +17,7 @@ use holdfast_state::files::{CodeReads, FileReads};
 use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unproven, VersionReads};
 use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many failures in a row make the health check report a key.
@@ -41,7 +42,7 @@ pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 pub struct Fleet {
     pub now_ms: u64,
     /// The drones by id, each with its [`drone_state`].
-    pub drones: BTreeMap<i32, (&'static str, DroneRecord)>,
+    pub drones: BTreeMap<DroneId, (&'static str, DroneRecord)>,
     pub clocks: ClockCensus,
     pub templates: Vec<TemplateNeeds>,
     pub down: KeySample,

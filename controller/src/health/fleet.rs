@@ -366,6 +366,7 @@ mod tests {
     use holdfast_api::drone::MOUNT_BASE_LABEL;
     use holdfast_api::offer::{BackendKind, RUNTIME_LABEL};
     use holdfast_state::backends::{Demand, Demotion, Workload};
+    use holdfast_types::DroneId;
 
     const NOW_MS: u64 = 40_000;
 
@@ -392,7 +393,7 @@ mod tests {
         let clocks = ClockCensus::of(&drones, NOW_MS, &demand);
         let stated =
             drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand, &clocks, &[]), drone));
-        Fleet { now_ms: NOW_MS, drones: (1..).zip(stated).collect(), clocks, ..Fleet::default() }
+        Fleet { now_ms: NOW_MS, drones: (1..).map(DroneId).zip(stated).collect(), clocks, ..Fleet::default() }
     }
 
     fn template(has_mount: bool) -> Vec<TemplateNeeds> {
@@ -504,7 +505,7 @@ mod tests {
             drone.change_scheduling(|it| {
                 it.condition.files.get_or_insert_default().problem = problem.map(str::to_owned)
             });
-            fleet(vec![drone]).drones[&1].0
+            fleet(vec![drone]).drones[&DroneId(1)].0
         };
         assert_eq!(state(CLAIM_MS_MAX, None), "connecting");
         assert_eq!([state(0, Some("down")), state(CLAIM_MS_MAX + 1, None)], ["ready"; 2]);

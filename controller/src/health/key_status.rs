@@ -101,7 +101,7 @@ fn why_free<R: ReadState>(
             let by = Starter::Connect { is_generated: false };
             match catch_refusal(view.start_decision(&key, &name, &by, now_ms))? {
                 Ok(StartDecision::Free(record)) => {
-                    let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+                    let presence = DronePresence { now_ms, has_closed: |_| false };
                     let placer =
                         Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
                     match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {

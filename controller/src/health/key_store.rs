@@ -7,13 +7,14 @@ use holdfast_state::files::FileReads;
 use holdfast_state::machines::MachineReads;
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 
 /// Maximum drone records read. A cluster with this many is assumed to run backends.
 const DRONES_READ_MAX: usize = 32;
 
 /// Returns true if the cluster has templates, drones, saved files, or machines that are not only controllers.
 pub fn has_platform<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
-    let drones = view.drones(0, DRONES_READ_MAX)?;
+    let drones = view.drones(DroneId(0), DRONES_READ_MAX)?;
     Ok(drones.len() == DRONES_READ_MAX
         || drones.iter().any(|(_, drone)| !has_left(drone, now_ms))
         || !view.templates("", 1)?.is_empty()

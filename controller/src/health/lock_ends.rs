@@ -125,6 +125,7 @@ impl Outages {
 mod tests {
     use super::*;
     use holdfast_api::http::{LeaderChange, WritePause};
+    use holdfast_types::DroneId;
 
     const BLAMED: &str = "expired, during or just after an outage of the cluster (20 s)";
     const SERVING: &str = "expired; the cluster was serving, so check the holder's machine and network";
@@ -185,7 +186,7 @@ mod tests {
     #[test]
     fn an_end_without_a_holder_is_shown_only_after_the_acquisition_of_a_program() {
         let program = KeyHolder::Program { name: "cron".to_owned(), expiry_ms: 12_000 };
-        let backend = KeyHolder::Backend { id: "ba-1".to_owned(), drone_id: 1 };
+        let backend = KeyHolder::Backend { id: "ba-1".to_owned(), drone_id: DroneId(1) };
         let acquired = |holder| KeyChange::Acquired { tag: String::new(), holder };
         let changes = [
             (3, KeyChange::Released),

@@ -86,6 +86,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
     use holdfast_state::drones::Renew;
+    use holdfast_types::DroneId;
 
     #[test]
     fn each_command_gets_its_own_outcome_and_all_get_a_failure() {
@@ -109,9 +110,9 @@ mod tests {
             [(); 3].map(|()| tokio::sync::mpsc::channel(8));
         let batcher = Batcher { lanes: [renewals, lists, reports], queued: Gauge::default() };
         let ack = |drone_id| FromDrone::AckActions { drone_id, session: "s".into(), action_ids: Vec::new() };
-        let renew = FromDrone::Renew(Renew { drone_id: 3, keys: Vec::new() });
-        let mut all =
-            [ack(1), ack(2), renew].map(|command| Box::pin(batcher.propose_once(command, Urgency::Now)));
+        let renew = FromDrone::Renew(Renew { drone_id: DroneId(3), keys: Vec::new() });
+        let mut all = [ack(DroneId(1)), ack(DroneId(2)), renew]
+            .map(|command| Box::pin(batcher.propose_once(command, Urgency::Now)));
         assert!(all.iter_mut().all(|proposal| proposal.now_or_never().is_none()));
         assert_eq!((renewed.len(), listed.len(), reported.len(), batcher.queued.get()), (1, 0, 2, 3));
     }

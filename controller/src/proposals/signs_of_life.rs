@@ -86,6 +86,7 @@ pub(super) async fn propose_heartbeats(proposer: Proposer, all: Vec<HeartbeatIte
 mod tests {
     use super::*;
     use crate::proposals::collector;
+    use holdfast_types::DroneId;
     use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
     #[tokio::test]
@@ -123,9 +124,14 @@ mod tests {
             local_time_ms,
             clock_error_ppm: None,
         };
-        let kept =
-            latest(vec![item(1, "a", 5), item(2, "b", 1), item(1, "a", 7), item(1, "c", 2), item(1, "a", 6)]);
-        assert_eq!(kept, vec![item(1, "a", 7), item(1, "c", 2), item(2, "b", 1)]);
+        let kept = latest(vec![
+            item(DroneId(1), "a", 5),
+            item(DroneId(2), "b", 1),
+            item(DroneId(1), "a", 7),
+            item(DroneId(1), "c", 2),
+            item(DroneId(1), "a", 6),
+        ]);
+        assert_eq!(kept, vec![item(DroneId(1), "a", 7), item(DroneId(1), "c", 2), item(DroneId(2), "b", 1)]);
     }
 
     #[test]

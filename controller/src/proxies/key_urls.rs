@@ -28,6 +28,7 @@ use holdfast_state::hosts::HostRecord;
 use holdfast_state::starts::{StartDecision, StartReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -94,7 +95,7 @@ enum Next {
     /// Start the key, unless every candidate drone is in `failed_on`, where this version has failed.
     Start {
         current: Box<TemplateRecord>,
-        failed_on: Vec<i32>,
+        failed_on: Vec<DroneId>,
     },
     Pause(NoRoute),
 }

@@ -154,6 +154,7 @@ mod tests {
     use holdfast_state::backends::Revocation;
     use holdfast_tables::codec::encode;
     use holdfast_tables::{MemState, Table, Writes, row_keys};
+    use holdfast_types::DroneId;
 
     const NOW_MS: u64 = 5_000;
     const ENDED: Route = Route::Nowhere(NoRoute::Ended);
@@ -177,7 +178,7 @@ mod tests {
     fn state(backend: &BackendRecord, key_expires_at_ms: u64) -> View<MemState> {
         let key = KeyRecord {
             tag: String::new(),
-            holder: KeyHolder::Backend { id: "ba-1".into(), drone_id: 1 },
+            holder: KeyHolder::Backend { id: "ba-1".into(), drone_id: DroneId(1) },
             token: 9,
             allow_renew: true,
             acquired_at_ms: 0,

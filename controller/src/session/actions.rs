@@ -15,6 +15,7 @@ use holdfast_link::flow_control::Lane;
 use holdfast_state::backends::{
     ACTIONS_PER_READ_MAX, ActionReads, DroneReads, DueAction, PendingAction, SpawnTarget,
 };
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -102,11 +103,11 @@ impl Actions {
 }
 
 /// Builds the action that kills a keyless backend. `number` makes its id unique within the session.
-pub fn kill_keyless(drone_id: i32, backend_id: String, number: u64) -> MessageToDrone {
+pub fn kill_keyless(drone_id: DroneId, backend_id: String, number: u64) -> MessageToDrone {
     MessageToDrone::Action(ActionMessage {
         action_id: format!("{UNRECORDED}{number}"),
         backend_id,
-        drone_id,
+        drone_id: drone_id.0,
         action: Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::KeyExpired },
         idle_as_of: None,
         scheduled_token: None,
@@ -264,7 +265,7 @@ fn is_repeated(action: &DueAction) -> bool {
 
 /// Builds the drone's message for an action. Fails only if the stored executable is not JSON.
 pub fn message(
-    drone_id: i32,
+    drone_id: DroneId,
     due: DueAction,
     context: Option<SpawnContext>,
 ) -> Result<ActionMessage, serde_json::Error> {
@@ -308,7 +309,7 @@ pub fn message(
     Ok(ActionMessage {
         action_id: due.action_id,
         backend_id: due.record.backend_id,
-        drone_id,
+        drone_id: drone_id.0,
         action,
         idle_as_of,
         scheduled_token,
@@ -439,7 +440,7 @@ mod tests {
 
     #[test]
     fn an_end_names_the_token_only_of_a_backend_that_our_drone_has_not_reported() {
-        let token = |due| message(3, due, None).unwrap().scheduled_token;
+        let token = |due| message(DroneId(3), due, None).unwrap().scheduled_token;
         assert_eq!(token(due(1, end())), Some(9));
         let mut reported = due(1, end());
         reported.backend.history.push((0, holdfast_api::BackendState::Loading));
@@ -452,7 +453,7 @@ mod tests {
     #[test]
     fn a_spawn_names_its_incarnation_and_deadlines_from_the_state() {
         let sent = message(
-            3,
+            DroneId(3),
             DueAction { lease_from_ms: Some(500), ..due(1, spawn(SpawnTarget::Incarnation("i".into()))) },
             None,
         );

@@ -17,6 +17,7 @@ use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::Command;
+use holdfast_types::DroneId;
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
@@ -95,7 +96,7 @@ fn failed(error: impl Into<Failure>) -> AlarmFailure {
 /// A backend that claims to hold its key.
 struct Claimant {
     app: App,
-    drone_id: i32,
+    drone_id: DroneId,
     backend: String,
     token: u64,
 }

@@ -14,6 +14,7 @@ use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::{FromDrone, Listing};
 use holdfast_state::entry::UnexpectedOutcome;
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
@@ -138,7 +139,7 @@ async fn find_ports(app: App, ip: IpAddr) -> Result<ListProgress, End> {
 /// idempotent. Any failure ends the session, since the drone sends its list only once per session.
 async fn compare(
     app: App,
-    drone_id: i32,
+    drone_id: DroneId,
     session: String,
     listing: Option<Listing>,
     page: BackendsPage,

@@ -10,11 +10,12 @@ use holdfast_api::{LeaseConfig, bulk};
 use holdfast_link::flow_control::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
 use holdfast_state::entry::{FromOutcome, Outcome, UnexpectedOutcome};
+use holdfast_types::DroneId;
 use std::time::Instant;
 
 pub struct Drone {
     pub app: App,
-    pub id: i32,
+    pub id: DroneId,
     pub session: String,
     /// Random name of the drone's process.
     pub incarnation: String,

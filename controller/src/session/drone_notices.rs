@@ -14,6 +14,7 @@ use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
 use holdfast_state::entry::{Idle, Outcome};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -78,7 +79,7 @@ impl Notices {
     /// Takes the drone's next notice, unless one is in flight. A stale `view` only wastes a log entry.
     fn take<R: ReadState>(
         &mut self,
-        drone_id: i32,
+        drone_id: DroneId,
         (session, incarnation): (&str, &str),
         view: &View<R>,
     ) -> Result<Option<Notice>, StateError> {
@@ -165,7 +166,7 @@ mod tests {
             BackendRecord { limits, ..test_records::backend() }
         };
         let mut writes = Writes::new();
-        writes.insert((Table::Drones, row_keys::drone(1)), Some(encode(&drone)));
+        writes.insert((Table::Drones, row_keys::drone(DroneId(1))), Some(encode(&drone)));
         writes.insert((Table::Backends, b"limited".to_vec()), Some(encode(&backend(Some(7)))));
         writes.insert((Table::Backends, b"free".to_vec()), Some(encode(&backend(None))));
         let mut state = MemState::default();
@@ -179,7 +180,7 @@ mod tests {
         let mut notices = Notices::default();
         notices.activity(activity(5, &[("limited", 2)]));
         notices.activity(activity(6, &[("limited", 0), ("free", 1), ("elsewhere", 0)]));
-        let next = |notices: &mut Notices| notices.take(1, ("s", "i"), &view).unwrap();
+        let next = |notices: &mut Notices| notices.take(DroneId(1), ("s", "i"), &view).unwrap();
         let recorded = |notices: &mut Notices| match next(notices).and_then(|notice| notice.command) {
             Some(FromDrone::Activity { activity_id, items, .. }) => {
                 let items = items.into_iter().map(|item| (item.backend_id, item.idle_ms));
@@ -192,7 +193,7 @@ mod tests {
         assert_eq!(next(&mut notices), None, "one is in flight");
         notices.is_in_flight = false;
         let notice = next(&mut notices).unwrap();
-        assert_eq!(notice.command, Some(FromDrone::Stopping { drone_id: 1, session: "s".into() }));
+        assert_eq!(notice.command, Some(FromDrone::Stopping { drone_id: DroneId(1), session: "s".into() }));
         assert_eq!(notice.acknowledgement, MessageToDrone::AckDraining {});
         notices.is_in_flight = false;
         // A backend that has no limit is left out. One that is not known here yet is left to the entry.
@@ -209,7 +210,7 @@ mod tests {
         notices.stopping();
         notices.activity(activity(5, &[("free", 1)]));
         let mut acknowledged = |session| {
-            let notice = notices.take(1, (session, "i"), &view).unwrap().unwrap();
+            let notice = notices.take(DroneId(1), (session, "i"), &view).unwrap().unwrap();
             (notice.command.is_none(), notice.acknowledgement)
         };
         assert_eq!(acknowledged("s"), (true, MessageToDrone::AckDraining {}));
@@ -219,7 +220,7 @@ mod tests {
         );
         // The record is of an earlier session of the drone.
         notices.stopping();
-        assert!(notices.take(1, ("t", "i"), &view).unwrap().unwrap().command.is_some());
+        assert!(notices.take(DroneId(1), ("t", "i"), &view).unwrap().unwrap().command.is_some());
     }
 
     #[test]

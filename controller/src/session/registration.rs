@@ -25,6 +25,7 @@ use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal, Registered, UnexpectedOutcome};
 use holdfast_state::log::Command;
 use holdfast_tables::codec::FORMAT_LEVEL_MIN;
+use holdfast_types::DroneId;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -178,7 +179,7 @@ pub async fn register(
         Ok(id)
     };
     let id = while_open(stream, &mut early, registered).await?;
-    tracing::Span::current().record("drone_id", id);
+    tracing::Span::current().record("drone_id", id.0);
     let cluster = app.store.local().view.cluster()?;
     let cluster = cluster.ok_or_else(|| End::try_other_controller("the cluster is not formed here"))?;
     let lease = cluster.lease;
@@ -229,7 +230,7 @@ async fn propose(
     incarnation: String,
     session: &str,
     end: Instant,
-) -> Result<(i32, u64), End> {
+) -> Result<(DroneId, u64), End> {
     let mut register = RegisterDrone {
         cluster: origin.cluster,
         name: handshake.name,

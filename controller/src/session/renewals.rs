@@ -22,6 +22,7 @@ use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
 use holdfast_state::entry::{Outcome, UnexpectedOutcome};
 use holdfast_state::log::RenewalPlan;
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
@@ -171,7 +172,7 @@ impl Renewals {
 }
 
 /// Renews the keys of `requests`, retrying across changes of leader while the leases can still be saved.
-async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
+async fn propose(app: App, drone_id: DroneId, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
     let left = give_up_at(&requests, &lease).map_or(Duration::MAX, |until| until - Instant::now());
     let answer = within(left, async {
         let keys: Vec<_> = keys(&requests).collect();
@@ -200,7 +201,7 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
 /// Plans how to renew the [`keys`] of `requests`: as a set, or one by one if any is a single-key request.
 pub fn plan(
     view: &View<impl ReadState>,
-    drone_id: i32,
+    drone_id: DroneId,
     requests: &[Request],
 ) -> Result<RenewalPlan, StateError> {
     let keys: Vec<_> = keys(requests).collect();

@@ -14,6 +14,7 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
 use holdfast_state::entry::{Outcome, ReportOutcome};
+use holdfast_types::DroneId;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -142,7 +143,7 @@ pub fn answers(batch: &[BackendReport], outcomes: &[ReportOutcome]) -> Answers {
 }
 
 /// Records backends' states in order. Retries are safe, since a backend's status only moves forward.
-async fn propose(app: App, drone_id: i32, session: String, batch: Vec<BackendReport>) -> Proposed {
+async fn propose(app: App, drone_id: DroneId, session: String, batch: Vec<BackendReport>) -> Proposed {
     let command = || {
         FromDrone::ReportStates(ReportStates { drone_id, session: session.clone(), reports: reports(&batch) })
     };

@@ -32,6 +32,7 @@ use holdfast_api::drone::{BackendReport, MessageFromDrone};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_link::flow_control::Parts;
 use holdfast_state::drones::{HeartbeatItem, RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
+use holdfast_types::DroneId;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
@@ -113,8 +114,8 @@ enum Done {
 }
 
 /// Returns the time until this drone's session next ticks. `elapsed` is the time since [`TICKS_FROM`].
-fn until_tick(drone_id: i32, elapsed: Duration) -> Duration {
-    let phase = TICK * (drone_id.cast_unsigned() % TICK_GROUPS) / TICK_GROUPS;
+fn until_tick(drone_id: DroneId, elapsed: Duration) -> Duration {
+    let phase = TICK * (drone_id.0.cast_unsigned() % TICK_GROUPS) / TICK_GROUPS;
     TICK - Duration::from_nanos_u128((elapsed + TICK - phase).as_nanos() % TICK.as_nanos())
 }
 
@@ -472,7 +473,10 @@ mod tests {
         let at_ms = |drone_id, began_ms| {
             began_ms + until_tick(drone_id, Duration::from_millis(began_ms)).as_millis() as u64
         };
-        assert_eq!([at_ms(1, 7_051), at_ms(21, 7_600), at_ms(41, 8_049)], [8_050; 3]);
-        assert_eq!([at_ms(2, 0), at_ms(19, 0), at_ms(20, 0)], [100, 950, 1_000]);
+        assert_eq!(
+            [at_ms(DroneId(1), 7_051), at_ms(DroneId(21), 7_600), at_ms(DroneId(41), 8_049)],
+            [8_050; 3]
+        );
+        assert_eq!([at_ms(DroneId(2), 0), at_ms(DroneId(19), 0), at_ms(DroneId(20), 0)], [100, 950, 1_000]);
     }
 }

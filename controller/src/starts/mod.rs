@@ -28,6 +28,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::{NeedReads, Start, Starter, VersionChoiceReads};
 use holdfast_state::templates::{Template, TemplateReads, TemplateRecord, VersionReads};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use namespace_turns::{DueRange, NamespaceTurns};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -54,7 +55,7 @@ const IN_FLIGHT_MS_MAX: u64 = 3_000;
 pub struct PlacedStart {
     pub key: KeyConfig,
     pub template: String,
-    pub candidates: Vec<i32>,
+    pub candidates: Vec<DroneId>,
     pub memory_bytes: u64,
     pub trial_version: Option<u64>,
     /// The reason why `candidates` is empty, if it is.
@@ -102,7 +103,7 @@ pub struct Placer<'a, R: ReadState, F> {
     pub may_wait: bool,
 }
 
-impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
+impl<R: ReadState, F: Fn(DroneId) -> bool> Placer<'_, R, F> {
     /// Chooses the version and the drones for a start of a free key. Does not use a version on trial if no
     /// drone can take it, unless the start only waits for the final save of the key's files.
     pub fn place(
@@ -157,15 +158,15 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
 
 /// The namespaces of the starts in flight at each drone.
 #[derive(Default)]
-struct StartsInFlight(BTreeMap<i32, Vec<String>>);
+struct StartsInFlight(BTreeMap<DroneId, Vec<String>>);
 
 impl StartsInFlight {
-    fn add(&mut self, drone: i32, namespace: &str) {
+    fn add(&mut self, drone: DroneId, namespace: &str) {
         self.0.entry(drone).or_default().push(namespace.to_owned());
     }
 
     /// Adds a start if the drone is below its limits, and returns whether it was added.
-    fn admit(&mut self, drone: i32, namespace: &str) -> bool {
+    fn admit(&mut self, drone: DroneId, namespace: &str) -> bool {
         let all = self.0.get(&drone).map_or(&[][..], Vec::as_slice);
         let own = all.iter().filter(|of| *of == namespace).count();
         let has_room = all.len() < STARTS_PER_DRONE_MAX && own < STARTS_PER_NAMESPACE_MAX;
@@ -210,7 +211,7 @@ pub struct StartLoop {
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
-    presence: &DronePresence<impl Fn(i32) -> bool>,
+    presence: &DronePresence<impl Fn(DroneId) -> bool>,
     StartLoop { started, cursors, is_hurried }: &mut StartLoop,
     rng: &mut impl RngExt,
 ) -> Result<Vec<PlacedStart>, StateError> {

@@ -12,7 +12,7 @@ use holdfast_state::backends::{
 use holdfast_tables::codec::{encode, newer, read_body};
 use holdfast_tables::{ClusterRecord, ProgressRecord, StateError, Table, row_keys};
 use holdfast_types::{
-    BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason,
+    BackendState, BackendStatus, DroneId, KeyConfig, LeaseConfig, TerminationKind, TerminationReason,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -195,7 +195,7 @@ impl From<Key> for KeyRecord {
     fn from(old: Key) -> Self {
         Self {
             tag: old.tag,
-            holder: KeyHolder::Backend { id: old.backend_id, drone_id: old.drone_id },
+            holder: KeyHolder::Backend { id: old.backend_id, drone_id: DroneId(old.drone_id) },
             token: old.token,
             allow_renew: old.allow_renew,
             acquired_at_ms: old.acquired_at_ms,
@@ -237,7 +237,7 @@ impl From<Backend> for BackendRecord {
         Self {
             key: old.key,
             cluster: old.cluster,
-            drone: BackendDrone { id: old.drone_id, name: old.drone, ..BackendDrone::default() },
+            drone: BackendDrone { id: DroneId(old.drone_id), name: old.drone, ..BackendDrone::default() },
             token: old.token,
             history: old.history.into_iter().map(|(at_ms, state)| (at_ms, state.into())).collect(),
             termination_asked: old.termination_asked,

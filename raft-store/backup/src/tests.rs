@@ -2,6 +2,7 @@ use super::*;
 use holdfast_keys::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{ClusterRecord, ProgressRecord, Table, row_keys};
+use holdfast_types::DroneId;
 use proptest::prelude::*;
 
 fn header(keys_held: u64) -> Header {
@@ -26,7 +27,7 @@ fn header(keys_held: u64) -> Header {
 fn key_record(n: u64, filler: usize) -> Vec<u8> {
     encode(&KeyRecord {
         tag: "t".repeat(filler),
-        holder: KeyHolder::Backend { id: format!("ba-{n}"), drone_id: 1 },
+        holder: KeyHolder::Backend { id: format!("ba-{n}"), drone_id: DroneId(1) },
         token: n,
         allow_renew: true,
         acquired_at_ms: 1,

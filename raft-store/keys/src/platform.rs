@@ -3,7 +3,7 @@
 use crate::context::EntryContext;
 use crate::record::KeyRecord;
 use holdfast_tables::StateError;
-use holdfast_types::{KeyConfig, KeyName};
+use holdfast_types::{DroneId, KeyConfig, KeyName};
 
 /// The layer that runs backends. Its hooks run while an entry is applied, and may read and write the state.
 pub trait Platform: Sized {
@@ -22,7 +22,7 @@ pub trait Platform: Sized {
 pub struct BackendLease {
     pub key: KeyConfig,
     /// The drone that may renew the key, or `None` if no drone may.
-    pub renewed_by: Option<i32>,
+    pub renewed_by: Option<DroneId>,
     /// `None` if the key has the cluster's default ttl.
     pub own_ttl_ms: Option<u64>,
 }

@@ -2,7 +2,7 @@ use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
@@ -42,7 +42,7 @@ pub struct Claim {
 pub enum KeyHolder {
     Backend {
         id: String,
-        drone_id: i32,
+        drone_id: DroneId,
     },
     /// A program that renews the key itself, without a drone.
     Program {

@@ -2,6 +2,7 @@
 
 use crate::limits::PAGES_PER_DRONE;
 use holdfast_tables::row_keys;
+use holdfast_types::DroneId;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The first byte of a client's row key. No drone's row key begins with it.
@@ -11,13 +12,13 @@ const CLIENT_MARK: u8 = 0xff;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Renewer<'a> {
     /// A drone, which identifies keys by the ids of their backends.
-    Drone(i32),
+    Drone(DroneId),
     /// A [`crate::LockClient`], which identifies locks by name.
     Client { namespace: &'a str, id: u128 },
 }
 
-impl From<i32> for Renewer<'_> {
-    fn from(drone_id: i32) -> Self {
+impl From<DroneId> for Renewer<'_> {
+    fn from(drone_id: DroneId) -> Self {
         Self::Drone(drone_id)
     }
 }

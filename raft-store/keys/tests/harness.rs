@@ -10,7 +10,7 @@ use holdfast_tables::{
     ChecksumSplit, ChecksumsRecord, ClusterRecord, Head, MemState, Position, ProgressRecord, StateError,
     Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{KeyConfig, LeaseConfig};
+use holdfast_types::{DroneId, KeyConfig, LeaseConfig};
 
 pub const NAMESPACE: &str = "ns";
 pub const EVENTS_KEPT: u32 = 8;
@@ -182,7 +182,7 @@ fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply
     };
     Ok(match command {
         KeyCommand::Start { backend, drone, ttl_ms } => {
-            granted(toy_platform::start(cx, key, &backend, drone, ttl_ms)?)
+            granted(toy_platform::start(cx, key, &backend, DroneId(drone), ttl_ms)?)
         }
         KeyCommand::End => Reply::Changed(toy_platform::end(cx, &key)?),
         KeyCommand::Disown => Reply::Changed(toy_platform::disown(cx, &key)?),

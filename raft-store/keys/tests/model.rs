@@ -7,6 +7,7 @@ use holdfast_keys::{
     Withdrawal,
 };
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster's ttl, which is also the longest.
@@ -51,7 +52,7 @@ impl Model {
         match (command.clone(), key) {
             (KeyCommand::Start { backend, drone, ttl_ms }, _) => self.acquire(
                 name,
-                KeyHolder::Backend { id: backend, drone_id: drone },
+                KeyHolder::Backend { id: backend, drone_id: DroneId(drone) },
                 granted_ttl(ttl_ms),
                 None,
             ),

@@ -9,7 +9,7 @@ use holdfast_tables::old_levels::{
     FORMAT_LEVEL_STOPPED_LOCKS,
 };
 use holdfast_tables::{Table, row_keys};
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -68,7 +68,7 @@ fn key_command() -> impl Strategy<Value = KeyCommand> {
 fn step() -> impl Strategy<Value = Step> {
     let flags = |chance| proptest::array::uniform(proptest::bool::weighted(chance));
     let client = |id| Renewer::Client { namespace: NAMESPACE, id };
-    let renewer = select(vec![Renewer::Drone(1), Renewer::Drone(2), client(1), client(2)]);
+    let renewer = select(vec![Renewer::Drone(DroneId(1)), Renewer::Drone(DroneId(2)), client(1), client(2)]);
     let token_off = select(vec![Some(0), Some(0), Some(0), Some(1), None]);
     let seldom = || proptest::bool::weighted(0.2);
     prop_oneof![

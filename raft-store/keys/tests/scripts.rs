@@ -20,7 +20,7 @@ use goldenscript::ArgumentConsumer;
 use holdfast_keys::{KeyChange, KeyEventReads, NamedKey, RenewKey, Renewer, Withdrawal};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{RestoredRecord, Table, Writes, row_keys};
-use holdfast_types::LeaseConfig;
+use holdfast_types::{DroneId, LeaseConfig};
 use std::collections::BTreeMap;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -148,7 +148,7 @@ fn ms(text: &str) -> Result<u64> {
 fn renewer(text: &str) -> Result<Renewer<'static>> {
     Ok(match text.strip_prefix('c') {
         Some(id) => Renewer::Client { namespace: NAMESPACE, id: id.parse()? },
-        None => Renewer::Drone(text[1..].parse()?),
+        None => Renewer::Drone(DroneId(text[1..].parse()?)),
     })
 }
 

@@ -5,7 +5,7 @@ use holdfast_keys::{
     acquisition_blocker, hold, invalidate_renewability, release,
 };
 use holdfast_tables::StateError;
-use holdfast_types::{KeyConfig, KeyName};
+use holdfast_types::{DroneId, KeyConfig, KeyName};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -38,7 +38,7 @@ pub fn start(
     cx: &mut Context,
     key: KeyConfig,
     id: &str,
-    drone_id: i32,
+    drone_id: DroneId,
     ttl_ms: Option<u64>,
 ) -> KeyResult<Grant> {
     let mut held = cx.view().key(key.as_name())?;

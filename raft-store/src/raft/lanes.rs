@@ -131,7 +131,7 @@ mod tests {
     use futures::FutureExt;
     use holdfast_keys::{Lock, LockToken};
     use holdfast_state::drones::{Listed, Renew};
-    use holdfast_types::{KeyConfig, TerminationKind, TerminationReason};
+    use holdfast_types::{DroneId, KeyConfig, TerminationKind, TerminationReason};
 
     #[test]
     fn nothing_that_a_client_proposes_shares_the_lane_of_renewals() {
@@ -161,12 +161,12 @@ mod tests {
 
     #[test]
     fn a_mixed_batch_takes_the_lane_of_its_most_pressing_command() {
-        let ack = FromDrone::AckActions { drone_id: 1, session: "s".into(), action_ids: Vec::new() };
+        let ack = FromDrone::AckActions { drone_id: DroneId(1), session: "s".into(), action_ids: Vec::new() };
         let mut batch = vec![ack];
         assert_eq!(Lane::of(&Command::Batch(batch.clone())), Lane::Reports);
         batch.push(FromDrone::Listed(Listed::default()));
         assert_eq!(Lane::of(&Command::Batch(batch.clone())), Lane::Lists);
-        batch.push(FromDrone::Renew(Renew { drone_id: 1, keys: Vec::new() }));
+        batch.push(FromDrone::Renew(Renew { drone_id: DroneId(1), keys: Vec::new() }));
         assert_eq!(Lane::of(&Command::Batch(batch)), Lane::Renewals);
     }
 

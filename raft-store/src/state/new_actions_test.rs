@@ -5,6 +5,7 @@ use crate::state::database::cf;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use holdfast_tables::{MemState, ReadState, Table, Writes, row_keys};
+use holdfast_types::DroneId;
 use proptest::prelude::*;
 
 const DRONES: std::ops::Range<i32> = 1..3;
@@ -37,9 +38,13 @@ fn assert_reads_alike(state: &StateHandle, model: &MemState, index: u64) {
     for (drone_id, index) in
         DRONES.flat_map(|id| (index.saturating_sub(6)..=index + 1).map(move |index| (id, index)))
     {
-        let key = row_keys::action(drone_id, index, 0);
+        let key = row_keys::action(DroneId(drone_id), index, 0);
         assert_eq!(state.get(Table::Actions, &key).unwrap(), model.get(Table::Actions, &key).unwrap());
-        for end in [Some(row_keys::after_drone(drone_id)), Some(row_keys::after_drone(drone_id + 1)), None] {
+        for end in [
+            Some(row_keys::after_drone(DroneId(drone_id))),
+            Some(row_keys::after_drone(DroneId(drone_id + 1))),
+            None,
+        ] {
             for (start, limit) in [(key.clone(), 9), (row_keys::after(key.clone()), 1)] {
                 let scan = |state: &dyn ReadState| {
                     state.scan(Table::Actions, &start, end.as_deref(), limit).unwrap()
@@ -66,7 +71,7 @@ proptest! {
             for turn in life {
                 if let Turn::Entry { drone_id, ago, is_there } = *turn {
                     index += 1;
-                    let key = row_keys::action(drone_id, index.saturating_sub(ago), 0);
+                    let key = row_keys::action(DroneId(drone_id), index.saturating_sub(ago), 0);
                     model.commit(commit(&state, index, key, is_there.then(|| index.to_string().into())));
                 } else if let Some(layer) = aside.take() {
                     db.write(std::sync::Arc::as_ref(&layer)).unwrap();
@@ -90,12 +95,12 @@ proptest! {
 fn an_action_that_is_acknowledged_soon_never_reaches_the_database() {
     let dir = tempfile::tempdir().unwrap();
     let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
-    commit(&state, 1, row_keys::action(1, 1, 0), Some(Vec::new()));
+    commit(&state, 1, row_keys::action(DroneId(1), 1, 0), Some(Vec::new()));
     state.make_durable().unwrap();
     let db = state.current();
     let flusher = db.flushing.lock();
-    commit(&state, 2, row_keys::action(1, 2, 0), Some(Vec::new()));
-    commit(&state, 3, row_keys::action(1, 2, 0), None);
+    commit(&state, 2, row_keys::action(DroneId(1), 2, 0), Some(Vec::new()));
+    commit(&state, 3, row_keys::action(DroneId(1), 2, 0), None);
     drop(flusher);
     state.make_durable().unwrap();
     let table = cf(&db.db, Table::Actions).unwrap();

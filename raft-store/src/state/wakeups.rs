@@ -51,6 +51,7 @@ impl Wakeups {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_types::DroneId;
     use parking_lot::Mutex;
     use std::sync::Arc;
 
@@ -62,8 +63,8 @@ mod tests {
         let hears = Arc::clone(&heard);
         wakeups.listen(move |effects| hears.lock().push(effects.to_vec()));
         wakeups.tell(&[]);
-        wakeups.tell(&[Wakeup::Actions { drone_id: 1 }, Wakeup::Everything]);
-        assert_eq!(*heard.lock(), [[Wakeup::Actions { drone_id: 1 }, Wakeup::Everything]]);
+        wakeups.tell(&[Wakeup::Actions { drone_id: DroneId(1) }, Wakeup::Everything]);
+        assert_eq!(*heard.lock(), [[Wakeup::Actions { drone_id: DroneId(1) }, Wakeup::Everything]]);
     }
 
     #[test]

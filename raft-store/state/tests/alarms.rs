@@ -13,7 +13,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::{StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, StartCause, TerminationKind, TerminationReason};
 
 /// A wall-clock time, far from the cluster's time.
 const AT_MS: u64 = 1_700_000_000_000;
@@ -72,7 +72,7 @@ fn lead(fleet: &mut Fleet) -> String {
 /// A backend sets or deletes its alarm.
 fn change(fleet: &mut Fleet, id: &str, sequence: u64, at_ms: Option<u64>) -> Outcome {
     let backend = fleet.backend(id);
-    fleet.apply(by_holder(backend.drone.id, id, backend.token, sequence, at_ms))
+    fleet.apply(by_holder(backend.drone.id.0, id, backend.token, sequence, at_ms))
 }
 
 #[test]
@@ -290,7 +290,12 @@ fn idle_after(fleet: &mut Fleet, id: &str, ms: u64) -> Outcome {
     let drone_id = fleet.drone_of(id);
     let activity_id = i64::try_from(fleet.now_ms).unwrap();
     let incarnation = "i1".to_owned();
-    fleet.apply(from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items }))
+    fleet.apply(from_drone(FromDrone::Activity {
+        drone_id: DroneId(drone_id),
+        incarnation,
+        activity_id,
+        items,
+    }))
 }
 
 #[test]

@@ -13,10 +13,10 @@ use holdfast_state::files::{
 use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveKind, Verdict,
 };
+use holdfast_types::{DroneCondition, DroneId};
 
 /// The key `k` runs the template `t`, and has one save.
 struct FleetWithSave {
@@ -60,7 +60,7 @@ impl FleetWithSave {
 
     fn change(&mut self, change: FilesChange) -> Verdict {
         let drone_id = self.fleet.drone_of(&self.backend);
-        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (drone_id, data_id));
+        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (DroneId(drone_id), data_id));
         match self.fleet.apply(command(STORE, 1, FilesAction::Change { key: key("k", ""), drone, change })) {
             Outcome::Files(verdict, _) => verdict,
             other => panic!("{other:?}"),

@@ -7,8 +7,8 @@ use crate::common::{code, files};
 use holdfast_state::files::{CODE_UPLOAD_MS, CodeAction, CodeReads, FileReads, FilesAction};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{Template, TemplateReads, VersionReads};
-use holdfast_types::DroneCondition;
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, code_key};
+use holdfast_types::{DroneCondition, DroneId};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -126,7 +126,7 @@ impl World {
             Step::FinishDeletion(n) => {
                 let save = Save { kind: SaveKind::Delete, ..code::save(recent(&self.deletions, n)?) };
                 let change = FilesChange::Replace { parent: self.record().head_id(), save };
-                let drone = Some((2, "d2".to_owned()));
+                let drone = Some((DroneId(2), "d2".to_owned()));
                 let action = FilesAction::Change { key: code_key("t"), drone, change };
                 self.apply(files::command(files::STORE, 1, action));
             }

@@ -52,8 +52,8 @@ use holdfast_types::files::{
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, StartCause,
-    TerminationKind, TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, DroneId, KeyConfig, Offer,
+    StartCause, TerminationKind, TerminationReason,
 };
 use proptest::prelude::*;
 use serde_json::json;
@@ -167,14 +167,14 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
             "batch",
             plain(Command::Batch(vec![
                 FromDrone::Renew(Renew {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     keys: vec![
                         RenewKey { id: text("b1"), token: Some(1 << 40) },
                         RenewKey { id: text("b2"), token: None },
                     ],
                 }),
                 FromDrone::ReportStates(ReportStates {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     session: text("s1"),
                     reports: vec![StateReport {
                         backend_id: text("b1"),
@@ -182,9 +182,13 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                         token: Some(9),
                     }],
                 }),
-                FromDrone::AckActions { drone_id: 3, session: text("s1"), action_ids: vec![text("ak-5-0")] },
+                FromDrone::AckActions {
+                    drone_id: DroneId(3),
+                    session: text("s1"),
+                    action_ids: vec![text("ak-5-0")],
+                },
                 FromDrone::Activity {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     incarnation: text("i1"),
                     activity_id: 7,
                     items: vec![
@@ -192,9 +196,9 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                         ActivityReport { backend_id: text("b2"), token: None, idle_ms: None },
                     ],
                 },
-                FromDrone::Stopping { drone_id: 3, session: text("s1") },
+                FromDrone::Stopping { drone_id: DroneId(3), session: text("s1") },
                 FromDrone::Listed(Listed {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     session: text("s1"),
                     absent: vec![(text("b1"), 1 << 40)],
                     ending: vec![text("b2")],
@@ -304,7 +308,11 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
         ("roll_back", roll_back("t", 77, 70, Some("exit code 1"))),
         (
             "drone_condition",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: condition() },
+            Command::DroneCondition {
+                drone_id: DroneId(3),
+                session: "s1".to_owned(),
+                condition: condition(),
+            },
         ),
     ];
     commands
@@ -335,7 +343,7 @@ fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
     let parent = Some(end.id);
     let generation = end.id.generation;
     let by = |drone, change| FilesAction::Change { key: key(), drone, change };
-    let change = |change| by(Some((3, text("m1"))), change);
+    let change = |change| by(Some((DroneId(3), text("m1"))), change);
     let actions = [
         ("files_own", FilesAction::Own { awaited: vec![text("m1")] }),
         ("files_listed", FilesAction::Listed { data_id: text("m1") }),
@@ -430,7 +438,7 @@ fn alarm_commands() -> [(&'static str, Command); 4] {
         templates: Some(vec![text("t")]),
     };
     let by_holder = AlarmCommand::ByHolder {
-        drone_id: 3,
+        drone_id: DroneId(3),
         backend_id: text("b1"),
         token: 77,
         sequence: 300,
@@ -537,7 +545,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
     files.room_files = Some(0);
     let head = save(SaveKind::End).id;
     let change = FilesChange::Unchanged { generation: head.generation, head };
-    let action = FilesAction::Change { key: key(), drone: Some((3, "d1".to_owned())), change };
+    let action = FilesAction::Change { key: key(), drone: Some((DroneId(3), "d1".to_owned())), change };
     vec![
         (
             "files_unchanged",
@@ -545,7 +553,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
         ),
         (
             "drone_lacks_room",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: full },
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition: full },
         ),
         ("acquire_with_limits", starting(plain_files().with_max_bytes(1 << 30).with_max_files(1_000))),
         ("acquire_with_always", starting(plain_files().with_save(SaveMode::Always))),
@@ -556,7 +564,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
         ("register_with_format", Command::RegisterDrone(RegisterDrone { condition: reader, ..drone })),
         (
             "drone_lacks_watches",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: short },
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition: short },
         ),
     ]
 }
@@ -647,7 +655,7 @@ pub fn commands_of_copies() -> Vec<(&'static str, Command)> {
     let copies = |command| Command::Copies(Box::new(command));
     let voters = vec![vec![1, 2, 300], vec![1, 300]];
     let change = FilesChange::Commit { parent: None, save: end };
-    let action = FilesAction::Change { key: key(), drone: Some((3, "m1".to_owned())), change };
+    let action = FilesAction::Change { key: key(), drone: Some((DroneId(3), "m1".to_owned())), change };
     let confirmed = ReplicasCommand::Confirmed {
         copies: vec![ReplicaId { member: 300, directory: u64::MAX }],
         command: FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 2, action },
@@ -836,8 +844,8 @@ fn round_commands() -> [(&'static str, Command); 2] {
     let leave = vec!["b2".to_owned()];
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
     [
-        ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: 3, keys }))),
-        ("renew_round", from_drone(FromDrone::RenewRound { drone_id: 3, round })),
+        ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: DroneId(3), keys }))),
+        ("renew_round", from_drone(FromDrone::RenewRound { drone_id: DroneId(3), round })),
     ]
 }
 
@@ -1022,7 +1030,10 @@ fn isolation(out: &mut String) {
     };
     for (name, command) in [
         ("report_addresses", Command::Addresses { controller: 3, own, proxies: [proxy].into() }),
-        ("isolating_drone", Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition }),
+        (
+            "isolating_drone",
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition },
+        ),
         ("no_egress", put("none")),
         ("further_egress", put("10.1.0.0/16:80-90")),
         ("drain_timeout", drain_timeout),
@@ -1105,7 +1116,10 @@ fn template_code(out: &mut String) {
     part(out, "outcome", "no_such_code", &Outcome::Refused(Refusal::NoSuchCode(id)));
     let condition = DroneCondition { mounts_code: true, ..condition() };
     for (name, command) in [
-        ("drone_that_mounts_code", Command::DroneCondition { drone_id: 3, session: "s1".into(), condition }),
+        (
+            "drone_that_mounts_code",
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".into(), condition },
+        ),
         ("begin_code", code::command(CodeAction::Begin)),
         ("commit_code", code::command(CodeAction::Commit(code::save(id)))),
         ("release_code", code::command(CodeAction::Release)),
@@ -1199,7 +1213,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
                 RenewOutcome::Unknown,
             ]),
         ),
-        ("registered", Outcome::Registered { drone_id: 3 }),
+        ("registered", Outcome::Registered { drone_id: DroneId(3) }),
         ("updated", Outcome::Updated(false)),
         ("drained", Outcome::Drained { updated: true, remaining: 300 }),
         ("idle", Outcome::Idle(vec![(text("b1"), 60_000)])),
@@ -1222,7 +1236,7 @@ fn backend() -> BackendRecord {
         key: key(),
         cluster: "c".to_owned(),
         drone: BackendDrone {
-            id: 3,
+            id: DroneId(3),
             presence: Presence::Leaving,
             name: "d1".to_owned(),
             data_id: Some("m1".to_owned()),
@@ -1348,9 +1362,9 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         workload: Workload::Program(text("node")),
         memory_bytes: 1 << 30,
         previous: Some(text("b0")),
-        failed_on: vec![1, 300],
-        cut_short_on: Some(2),
-        suspects: vec![300],
+        failed_on: vec![DroneId(1), DroneId(300)],
+        cut_short_on: Some(DroneId(2)),
+        suspects: vec![DroneId(300)],
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
@@ -1457,7 +1471,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "checksums", &checksums);
     let key = KeyRecord {
         tag: "v2".to_owned(),
-        holder: KeyHolder::Backend { id: "b1".to_owned(), drone_id: 3 },
+        holder: KeyHolder::Backend { id: "b1".to_owned(), drone_id: DroneId(3) },
         token: 77,
         allow_renew: true,
         acquired_at_ms: 1000,
@@ -1604,7 +1618,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     };
     line(&mut out, "record", "subdomain", &subdomain);
     let tag = "v2".to_owned();
-    let backend = KeyHolder::Backend { id: "b1".to_owned(), drone_id: 3 };
+    let backend = KeyHolder::Backend { id: "b1".to_owned(), drone_id: DroneId(3) };
     let program = KeyHolder::Program { name: "cron".to_owned(), expiry_ms: 60_000 };
     for (name, change) in [
         ("key-event-acquired", KeyChange::Acquired { tag: tag.clone(), holder: backend }),

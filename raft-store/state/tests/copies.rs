@@ -16,6 +16,7 @@ use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
 use holdfast_tables::Table;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_types::DroneId;
 use holdfast_types::files::{
     CLUSTER_STORE, FilesChange, FilesRecord, Generation, HomeState, ReplicaId, Save, SaveId, SaveKind,
     SaveProblemKind, Verdict,
@@ -120,7 +121,7 @@ impl FleetWithCopies {
     }
 
     fn change(&mut self, name: &str, change: FilesChange, confirmed_by: &[ReplicaId]) -> Verdict {
-        let drone = self.fleet.drone(1).data_id.map(|data_id| (1, data_id));
+        let drone = self.fleet.drone(1).data_id.map(|data_id| (DroneId(1), data_id));
         verdict(self.apply(FilesAction::Change { key: key(name, ""), drone, change }, confirmed_by))
     }
 

@@ -17,6 +17,7 @@ use holdfast_state::files::{CheckpointAction, CodeAction, FileReads, FilesAction
 use holdfast_state::log::Command;
 use holdfast_tables::codec::encode_at;
 use holdfast_tables::{Table, Txn};
+use holdfast_types::DroneId;
 use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, SaveProblemKind};
 
 pub const NAMES: [&str; 14] = [
@@ -124,7 +125,7 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
         "reserve" => FilesAction::Reserve { key: key(&next(args)?, "") },
         _ => {
             let key = key(&next(args)?, "");
-            let id = if name == "replace" { None } else { Some(next(args)?.parse()?) };
+            let id = if name == "replace" { None } else { Some(DroneId(next(args)?.parse()?)) };
             let drone = id.map(|id| replica.view().drone(id)).transpose()?.flatten();
             let drone = id.zip(drone.and_then(|drone| drone.data_id));
             FilesAction::Change { key, drone, change: change(name, epoch, args)? }

@@ -11,7 +11,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, apply};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{Position, StateError, Table, Txn, Writes, row_keys};
-use holdfast_types::BackendStatus;
+use holdfast_types::{BackendStatus, DroneId};
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.
 pub fn with_a_holder() -> Replica {
@@ -24,7 +24,7 @@ pub fn with_a_holder() -> Replica {
     ] {
         replica.apply(1, stamp(0), &plain(command));
     }
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap().len(), 1);
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap().len(), 1);
     replica
 }
 
@@ -41,11 +41,11 @@ fn change_key(replica: &mut Replica, change: impl FnOnce(&mut KeyRecord)) {
 #[test]
 fn a_spawn_of_another_session_is_not_due() {
     let mut replica = with_a_holder();
-    let mut drone = replica.view().drone(1).unwrap().unwrap();
+    let mut drone = replica.view().drone(DroneId(1)).unwrap().unwrap();
     drone.session.id = "s2".to_owned();
-    put(&mut replica, Table::Drones, row_keys::drone(1), Some(encode(&drone)));
+    put(&mut replica, Table::Drones, row_keys::drone(DroneId(1)), Some(encode(&drone)));
     for session in ["s1", "s2"] {
-        assert_eq!(replica.view().due_actions(1, session, None, 0, 10).unwrap(), [], "{session}");
+        assert_eq!(replica.view().due_actions(DroneId(1), session, None, 0, 10).unwrap(), [], "{session}");
     }
 }
 
@@ -53,21 +53,25 @@ fn a_spawn_of_another_session_is_not_due() {
 fn a_spawn_without_its_key_is_not_due() {
     let mut replica = with_a_holder();
     change_key(&mut replica, |key| key.token = 99);
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: 1 });
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    change_key(&mut replica, |key| {
+        key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: DroneId(1) }
+    });
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
     put(&mut replica, Table::Keys, row_keys::pair("", "k"), None);
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 }
 
 #[test]
 fn a_renewal_does_not_extend_the_key_of_another_backend() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: 1 });
+    change_key(&mut replica, |key| {
+        key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: DroneId(1) }
+    });
     let (applied, writes) = replica.apply(1, stamp(1000), &plain(renew(1, "b1", None)));
     assert_eq!(applied.outcome, Outcome::Renewed(vec![RenewOutcome::NotHolder]));
     assert_eq!(writes.len(), 1);

@@ -120,7 +120,7 @@ impl History {
                             Command::Unlock(LockToken { namespace: String::new(), name, token })
                         }
                         KeyHolder::Backend { id, drone_id } => {
-                            report(drone_id, "s1", &id, state_of(BackendStatus::Terminated), Some(token))
+                            report(drone_id.0, "s1", &id, state_of(BackendStatus::Terminated), Some(token))
                         }
                     }
                 }

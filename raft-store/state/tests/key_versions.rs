@@ -21,10 +21,10 @@ use holdfast_state::templates::{
 };
 use holdfast_tables::codec::decode;
 use holdfast_tables::{HOUR_MS, ReadState, Table};
-use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
+use holdfast_types::{DroneCondition, DroneId};
 use proptest::prelude::*;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ impl Customer {
     }
 
     fn change(&mut self, drone_id: Option<i32>, change: FilesChange) {
-        let drone = drone_id.map(|id| (id, self.fleet.drone(id).data_id.unwrap()));
+        let drone = drone_id.map(|id| (DroneId(id), self.fleet.drone(id).data_id.unwrap()));
         let action = FilesAction::Change { key: key(&self.name, ""), drone, change };
         let outcome = self.fleet.apply(command(STORE, self.epoch, action));
         assert!(matches!(outcome, Outcome::Files(Verdict::Done, _)), "{outcome:?}");
@@ -175,7 +175,7 @@ impl Customer {
         let backend = self.fleet.backend(id);
         let record = self.record();
         let open = FilesChange::Open { token: backend.token, head: record.head, continues: record.is_open };
-        self.change(Some(backend.drone.id), open);
+        self.change(Some(backend.drone.id.0), open);
     }
 
     fn undo_point(&self) -> Option<SaveId> {

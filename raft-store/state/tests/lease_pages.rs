@@ -11,7 +11,7 @@ use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, SweepReads};
 use holdfast_tables::{ReadState, StateError, Table, View, Writes};
-use holdfast_types::{BackendState, BackendStatus};
+use holdfast_types::{BackendState, BackendStatus, DroneId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ impl Leader {
     }
 
     fn renew(&mut self, keys: &[RenewKey]) -> (Vec<RenewOutcome>, Writes) {
-        match self.apply(from_drone(FromDrone::Renew(Renew { drone_id: 1, keys: keys.to_vec() }))) {
+        match self.apply(from_drone(FromDrone::Renew(Renew { drone_id: DroneId(1), keys: keys.to_vec() }))) {
             (Outcome::Renewed(outcomes), writes) => (outcomes, writes),
             other => panic!("{other:?}"),
         }
@@ -139,7 +139,10 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     assert_eq!(racing().keys(None, "", None, 9).unwrap().0, []);
 
     let mut damaged = before.clone();
-    damaged.commit(Writes::from([((Table::LeasePages, holdfast_keys::Renewer::Drone(1).page("b0")), None)]));
+    damaged.commit(Writes::from([(
+        (Table::LeasePages, holdfast_keys::Renewer::Drone(DroneId(1)).page("b0")),
+        None,
+    )]));
     assert!(matches!(View(&damaged).key(key_named("b0")), Err(StateError::Damaged(_))));
 }
 

@@ -8,6 +8,7 @@ use holdfast_keys::RenewOutcome;
 use holdfast_state::drones::LOST_BACKENDS_PER_ENTRY_MAX;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
+use holdfast_types::DroneId;
 
 fn run(replica: &mut Replica, command: Command) -> Outcome {
     replica.apply(1, stamp(0), &plain(command)).0.outcome
@@ -41,7 +42,7 @@ fn the_name_of_a_lost_drone_is_taken_until_all_its_keys_are_free() {
     // It would adopt the last backend, whose key the next entry frees.
     assert_eq!(run(&mut replica, register("i2")), Outcome::Refused(Refusal::NameTaken));
     assert_eq!(run(&mut replica, lost()), Outcome::Drained { updated: false, remaining: 0 });
-    assert_eq!(run(&mut replica, register("i2")), Outcome::Registered { drone_id: 1 });
+    assert_eq!(run(&mut replica, register("i2")), Outcome::Registered { drone_id: DroneId(1) });
     let last = format!("b{LOST_BACKENDS_PER_ENTRY_MAX:04}");
     assert_eq!(run(&mut replica, renew(1, &last, None)), Outcome::Renewed(vec![RenewOutcome::NotHolder]));
     tables_agree(&replica.state);

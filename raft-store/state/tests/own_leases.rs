@@ -11,7 +11,7 @@ use holdfast_state::drones::RESUME_ACTIONS_MAX;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::{Command, SweepReads};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, LeaseConfig, TerminationKind, TerminationReason};
 
 const CEILING_MS: u64 = 600_000;
 
@@ -53,8 +53,8 @@ impl Leader {
         self.pass(1);
         let register = register_from("d1", incarnation, &self.now_ms.to_string(), true, Some(disk), "");
         let outcome = self.apply(resuming(register, backends));
-        assert_eq!(outcome, Outcome::Registered { drone_id: 1 });
-        self.replica.view().drone(1).unwrap().unwrap().session.is_listed
+        assert_eq!(outcome, Outcome::Registered { drone_id: DroneId(1) });
+        self.replica.view().drone(DroneId(1)).unwrap().unwrap().session.is_listed
     }
 
     /// Key and backend have the same name.
@@ -98,7 +98,7 @@ fn a_key_keeps_the_timeline_that_it_was_acquired_with() {
         };
         assert_eq!(held(leader.acquire("k", asked_ms)), (true, ttl_ms));
         assert_eq!(held(leader.acquire("k", 7_000)), (false, ttl_ms));
-        let due = leader.replica.view().due_actions(1, "i1", None, leader.now_ms, 9).unwrap();
+        let due = leader.replica.view().due_actions(DroneId(1), "i1", None, leader.now_ms, 9).unwrap();
         let PendingAction::Spawn { lease, .. } = due[0].record.action else { panic!("{due:?}") };
         assert_eq!(lease, LeaseConfig::of_ttl(ttl_ms));
         // By the records, by the page, and by the records again.
@@ -158,7 +158,7 @@ fn only_a_drone_that_knows_a_timeline_gets_it() {
     leader.acquire("k", 6_000);
     leader.connect("i2", false);
     assert_eq!(leader.replica.view().backend("k").unwrap().unwrap().drone.presence, Presence::Leaving);
-    assert_eq!(leader.replica.view().due_actions(1, "i2", None, leader.now_ms, 9).unwrap(), []);
+    assert_eq!(leader.replica.view().due_actions(DroneId(1), "i2", None, leader.now_ms, 9).unwrap(), []);
     assert_eq!(leader.acquire("other", 6_000), Outcome::Refused(Refusal::NoDrone));
     assert!(matches!(leader.acquire("other", LEASE.expiry_ms), Outcome::Acquired(_)));
 }
@@ -218,7 +218,7 @@ fn a_drone_resumes_without_the_spawns_that_it_has_missed() {
         }
         assert!(leader.resumes("i1", "m", &all[..received]));
         let session = leader.now_ms.to_string();
-        let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
+        let due = leader.replica.view().due_actions(DroneId(1), &session, None, leader.now_ms, 9).unwrap();
         assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.backend_id)), all);
     }
 }
@@ -270,7 +270,7 @@ fn a_resumed_session_gets_the_kill_of_a_backend_that_is_leaving() {
     assert!(leader.resumes("i1", "m", &["k"]));
     let session = leader.now_ms.to_string();
     leader.apply(Command::Heartbeats(vec![heartbeat(1, &session, 0)]));
-    let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
+    let due = leader.replica.view().due_actions(DroneId(1), &session, None, leader.now_ms, 9).unwrap();
     let kill =
         PendingAction::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::KeyExpired };
     assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.action)), [kill]);

@@ -10,7 +10,7 @@ use holdfast_state::entry::Refusal;
 use holdfast_state::log::{Command, Sweep};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::TerminationReason::StartupTimeout;
-use holdfast_types::{DroneCondition, KeyConfig};
+use holdfast_types::{DroneCondition, DroneId, KeyConfig};
 
 fn new_key(fleet: &Fleet, namespace: &str) -> KeyConfig {
     KeyConfig { namespace: namespace.to_owned(), ..key(&fleet.new_name(), "") }
@@ -208,7 +208,7 @@ fn its_own_checks_demote_a_drone_for_everyone() {
     ] {
         let mut fleet = Fleet::formed();
         let session = "an earlier one".to_owned();
-        fleet.apply(Command::DroneCondition { drone_id: 1, session, condition: condition.clone() });
+        fleet.apply(Command::DroneCondition { drone_id: DroneId(1), session, condition: condition.clone() });
         assert_eq!(chosen(&mut fleet, "a", "node"), 1);
         fleet.set_condition(1, condition.clone());
         assert_eq!(

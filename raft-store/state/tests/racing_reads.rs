@@ -7,6 +7,7 @@ use holdfast_state::certificates::{CertificateReads, TlsName, TlsPems};
 use holdfast_state::entry::CommandError;
 use holdfast_tables::codec::encode;
 use holdfast_tables::{MemState, ReadState, Row, StateError, Table, View, row_keys};
+use holdfast_types::DroneId;
 use std::cell::Cell;
 
 pub struct Changing<'a> {
@@ -59,7 +60,7 @@ fn a_row_that_is_deleted_with_its_reference_between_two_reads_is_no_damage() {
     assert_eq!(racing(1).tls_name_with_pems("a.test").unwrap(), None);
     assert!(racing(2).tls_name_with_pems("a.test").unwrap().is_some());
     // The first two reads are the drone and its actions.
-    assert_eq!(racing(2).due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    assert_eq!(racing(2).due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 }
 
 #[test]
@@ -68,8 +69,8 @@ fn a_reference_that_stays_without_its_row_is_damage() {
     put(&mut replica, Table::Backends, b"b1".to_vec(), None);
     let found = replica.view().backend_for(&key("k", ""), None, 0);
     assert!(matches!(found, Err(CommandError::State(StateError::Damaged(_)))));
-    assert!(matches!(replica.view().due_actions(1, "s1", None, 0, 10), Err(StateError::Damaged(_))));
+    assert!(matches!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10), Err(StateError::Damaged(_))));
 
-    put(&mut replica, Table::Drones, row_keys::drone(1), None);
+    put(&mut replica, Table::Drones, row_keys::drone(DroneId(1)), None);
     assert!(matches!(replica.view().drone_by_name("c", "d1"), Err(StateError::Damaged(_))));
 }

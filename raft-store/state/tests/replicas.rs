@@ -11,7 +11,7 @@ use holdfast_state::drones::{ActivityReport, FromDrone, Renew};
 use holdfast_state::log::{Applied, Command, Proposal, Sweep, apply, apply_blank};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::{CHECKSUM_EVERY, CHECKSUMS_KEPT, MemState, Position, ProgressRecord, Txn, View};
-use holdfast_types::{TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, TerminationKind, TerminationReason};
 use proptest::prelude::*;
 
 /// One entry of a log: the proposal (or a blank entry), and how far its stamp is from the one before.
@@ -47,7 +47,7 @@ fn commands() -> impl Strategy<Value = Command> {
             }),
         4 => (drone(), prop::collection::vec((backend(), token()), 0..4)).prop_map(|(drone_id, keys)| {
             let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { id: backend_id, token }).collect();
-            from_drone(FromDrone::Renew(Renew { drone_id, keys }))
+            from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
         }),
         1 => (name("k", 4), any::<bool>()).prop_map(|(name, allow)| {
             Command::SetAllowRenew { namespace: String::new(), name, allow }
@@ -66,7 +66,7 @@ fn commands() -> impl Strategy<Value = Command> {
         ),
         2 => (drone(), name("s", 3), 1..60u64, 0..2u32).prop_map(|(drone_id, session, index, sub)| {
             let action_ids = vec![format!("ak-{index}-{sub}")];
-            from_drone(FromDrone::AckActions { drone_id, session, action_ids })
+            from_drone(FromDrone::AckActions { drone_id: DroneId(drone_id), session, action_ids })
         }),
         3 => (backend(), any::<bool>()).prop_map(|(backend_id, hard)| Command::Terminate {
             backend_id,
@@ -81,11 +81,11 @@ fn commands() -> impl Strategy<Value = Command> {
         4 => (drone(), name("i", 2), 1..20i64, backend(), prop::option::of(0..20_000u64)).prop_map(
             |(drone_id, incarnation, activity_id, backend_id, idle_ms)| {
                 let items = vec![ActivityReport { backend_id, token: None, idle_ms }];
-                from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items })
+                from_drone(FromDrone::Activity { drone_id: DroneId(drone_id), incarnation, activity_id, items })
             }
         ),
         1 => (drone(), name("s", 3))
-            .prop_map(|(drone_id, session)| from_drone(FromDrone::Stopping { drone_id, session })),
+            .prop_map(|(drone_id, session)| from_drone(FromDrone::Stopping { drone_id: DroneId(drone_id), session })),
         2 => Just(Command::EnforceTimeLimits),
         1 => (backend(), name("u", 3)).prop_map(|(backend_id, user)| {
             Command::RevokeTokens { backend_id, user }

@@ -16,7 +16,7 @@ use holdfast_state::entry::{Outcome, Refusal, Wakeup};
 use holdfast_state::log::{Command, RenewalPlan, SweepReads, apply};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{Position, ReadState, Table, Txn, Writes, row_keys};
-use holdfast_types::BackendStatus;
+use holdfast_types::{BackendStatus, DroneId};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -85,7 +85,7 @@ impl Leader {
         let register = register_from("d1", &self.incarnation.to_string(), &self.session, true, Some("m"), "");
         let own_leases = self.replica.view().format_level().unwrap() >= 2;
         let registered = self.apply(if own_leases { with_leases(register) } else { register });
-        assert_eq!(registered, Outcome::Registered { drone_id: 1 });
+        assert_eq!(registered, Outcome::Registered { drone_id: DroneId(1) });
         let backends = Vec::from_iter(backends.iter().map(|key| listed_backend(&key.id, None)));
         self.apply(listed(&list(&self.replica.view(), 1, &backends)));
     }
@@ -130,7 +130,8 @@ impl Leader {
 
     /// Renews the keys as levels 1 and 2 did.
     fn renew_without_joining(&mut self, held: &[RenewKey]) {
-        let outcome = self.apply(from_drone(FromDrone::Renew(Renew { drone_id: 1, keys: held.to_vec() })));
+        let outcome =
+            self.apply(from_drone(FromDrone::Renew(Renew { drone_id: DroneId(1), keys: held.to_vec() })));
         assert_eq!(outcome, Outcome::Renewed(vec![RenewOutcome::Renewed; held.len()]));
     }
 
@@ -139,7 +140,7 @@ impl Leader {
     }
 
     fn plan(&self, keys: &[RenewKey]) -> RenewalPlan {
-        RenewalPlan::new(&self.replica.view(), 1, &Vec::from_iter(keys)).unwrap()
+        RenewalPlan::new(&self.replica.view(), DroneId(1), &Vec::from_iter(keys)).unwrap()
     }
 
     /// What a new plan proposes first.
@@ -188,7 +189,7 @@ impl Leader {
     }
 
     fn renew_by_name(&mut self, keys: &[RenewKey]) -> Vec<RenewOutcome> {
-        match self.apply(from_drone(FromDrone::Renew(Renew { drone_id: 1, keys: keys.to_vec() }))) {
+        match self.apply(from_drone(FromDrone::Renew(Renew { drone_id: DroneId(1), keys: keys.to_vec() }))) {
             Outcome::Renewed(outcomes) => outcomes,
             other => panic!("{other:?}"),
         }
@@ -209,7 +210,14 @@ impl Leader {
 
     /// Of all rounds of the drone.
     fn members(&self) -> usize {
-        self.replica.view().rounds(1).unwrap().rounds.iter().map(|round| round.members as usize).sum()
+        self.replica
+            .view()
+            .rounds(DroneId(1))
+            .unwrap()
+            .rounds
+            .iter()
+            .map(|round| round.members as usize)
+            .sum()
     }
 
     /// `None` if the key is free.
@@ -263,10 +271,10 @@ fn a_key_that_is_not_named_leaves_its_round_and_expires() {
 #[test]
 fn a_request_for_a_few_members_names_them_and_leaves_the_round_as_it_is() {
     let (mut leader, held) = Leader::with_round(5);
-    let before = leader.replica.view().rounds(1).unwrap();
+    let before = leader.replica.view().rounds(DroneId(1)).unwrap();
     leader.pass(20_000);
     leader.renew_all(&held[..2]);
-    assert_eq!(leader.replica.view().rounds(1).unwrap(), before);
+    assert_eq!(leader.replica.view().rounds(DroneId(1)).unwrap(), before);
     assert_eq!((leader.left_ms(&held[1]), leader.left_ms(&held[2])), (Some(60_000), Some(40_000)));
 }
 
@@ -280,10 +288,10 @@ fn a_round_whose_members_have_changed_is_refused() {
     let newcomer = leader.hold(1);
     leader.renew_all(&newcomer);
     leader.pass(10_000);
-    let serial = leader.replica.view().rounds(1).unwrap().rounds[0].serial;
+    let serial = leader.replica.view().rounds(DroneId(1)).unwrap().rounds[0].serial;
     let miscounted = RenewRound { own_ttl_ms: None, serial, leave: Vec::new(), members: 2 };
     leader.take_written();
-    for commands in [stale, vec![FromDrone::RenewRound { drone_id: 1, round: miscounted }]] {
+    for commands in [stale, vec![FromDrone::RenewRound { drone_id: DroneId(1), round: miscounted }]] {
         assert_eq!(leader.deliver(commands, Delivery::OwnEntries), [Outcome::Updated(false)]);
         assert_eq!(leader.take_written(), []);
     }
@@ -353,7 +361,8 @@ fn one_sweep_dissolves_a_bounded_number_of_rounds() {
         leader.apply(Command::Heartbeats(vec![heartbeat(drone_id, &name, 0)]));
         leader.apply(acquire(key(&name, ""), Some(spawn(&name, &[drone_id]))));
         let keys = vec![RenewKey { id: name, token: None }];
-        let joined = leader.apply(from_drone(FromDrone::RenewAndJoin(Renew { drone_id, keys })));
+        let joined =
+            leader.apply(from_drone(FromDrone::RenewAndJoin(Renew { drone_id: DroneId(drone_id), keys })));
         assert_eq!(joined, Outcome::Renewed(vec![RenewOutcome::Renewed]));
     }
     assert_eq!(leader.pass(LEASE.expiry_ms), [SWEEP_EXPIRED_ROUNDS_MAX as u64, 1]);
@@ -366,8 +375,9 @@ fn below_level_3_rounds_are_refused() {
         let mut leader = Leader::at_level(level);
         let held = leader.hold(3);
         let round = RenewRound { own_ttl_ms: None, serial: 0, leave: Vec::new(), members: 3 };
-        let join = Renew { drone_id: 1, keys: held.clone() };
-        for command in [FromDrone::RenewAndJoin(join), FromDrone::RenewRound { drone_id: 1, round }] {
+        let join = Renew { drone_id: DroneId(1), keys: held.clone() };
+        for command in [FromDrone::RenewAndJoin(join), FromDrone::RenewRound { drone_id: DroneId(1), round }]
+        {
             assert_eq!(leader.apply(from_drone(command)), Outcome::Refused(Refusal::LevelTooLow));
         }
         leader.renew_without_joining(&held);

@@ -54,7 +54,7 @@ use holdfast_state::templates::{Template, TemplateReads};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::row_keys;
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneId, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
 };
 use std::error::Error;
@@ -259,9 +259,11 @@ impl World {
     fn session_arg(&self, args: &mut ArgumentConsumer<'_>, drone_id: i32) -> Result<String> {
         match args.take_key("session") {
             Some(arg) => Ok(arg.to_owned()),
-            None => {
-                Ok(self.replica.view().drone(drone_id)?.map_or_else(String::new, |drone| drone.session.id))
-            }
+            None => Ok(self
+                .replica
+                .view()
+                .drone(DroneId(drone_id))?
+                .map_or_else(String::new, |drone| drone.session.id)),
         }
     }
 
@@ -350,7 +352,7 @@ impl World {
                 if is_confined { common::confined(command) } else { command }
             }
             "renew" => {
-                let drone_id = next(args, "the drone")?.parse()?;
+                let drone_id = DroneId(next(args, "the drone")?.parse()?);
                 let token = args.take_key("token").map(str::parse).transpose()?;
                 let keys =
                     rest(args).into_iter().map(|backend_id| RenewKey { id: backend_id, token }).collect();
@@ -379,12 +381,20 @@ impl World {
                         Ok(StateReport { backend_id: backend_id.clone(), state, token })
                     })
                     .collect::<Result<_>>()?;
-                from_drone(FromDrone::ReportStates(ReportStates { drone_id, session, reports }))
+                from_drone(FromDrone::ReportStates(ReportStates {
+                    drone_id: DroneId(drone_id),
+                    session,
+                    reports,
+                }))
             }
             "ack" => {
                 let drone_id = next(args, "the drone")?.parse()?;
                 let session = self.session_arg(args, drone_id)?;
-                from_drone(FromDrone::AckActions { drone_id, session, action_ids: rest(args) })
+                from_drone(FromDrone::AckActions {
+                    drone_id: DroneId(drone_id),
+                    session,
+                    action_ids: rest(args),
+                })
             }
             "terminate" => Command::Terminate {
                 kind: match text_arg(args, "kind").as_str() {
@@ -409,12 +419,12 @@ impl World {
                 Command::UndoDroneLost { cluster: "c".to_owned(), drone: next(args, "the drone")? }
             }
             "stopping" => from_drone(FromDrone::Stopping {
-                drone_id: next(args, "the drone")?.parse()?,
+                drone_id: DroneId(next(args, "the drone")?.parse()?),
                 session: next(args, "the session")?,
             }),
             "activity" => {
                 let token = args.take_key("token").map(str::parse).transpose()?;
-                let drone_id = next(args, "the drone")?.parse()?;
+                let drone_id = DroneId(next(args, "the drone")?.parse()?);
                 let incarnation = next(args, "the incarnation")?;
                 let activity_id = next(args, "the number")?.parse()?;
                 let backend_id = next(args, "the backend")?;
@@ -440,7 +450,7 @@ impl World {
             }
             // One entry of a list, as it may arrive late.
             "listed" => {
-                let drone_id = next(args, "the drone")?.parse()?;
+                let drone_id = DroneId(next(args, "the drone")?.parse()?);
                 let session = next(args, "the session")?;
                 let absent = rest(args)
                     .iter()
@@ -612,7 +622,7 @@ impl World {
     }
 
     fn due(&self, args: &mut ArgumentConsumer<'_>) -> Result<String> {
-        let drone_id = next(args, "the drone")?.parse()?;
+        let drone_id = DroneId(next(args, "the drone")?.parse()?);
         let after = args.take_key("after").map(|arg| row_keys::split_action_id(arg).ok_or("an action id"));
         let limit = args.take_key("limit").map(str::parse).transpose()?.unwrap_or(100);
         let session = args.take_key("session").map(str::to_owned);

@@ -7,8 +7,8 @@ use holdfast_state::backends::{
 use holdfast_state::entry::{Holder, Outcome, Wakeup};
 use holdfast_state::kept::KeyRules;
 use holdfast_tables::{ReadState, StateError, Table, Writes, row_keys};
-use holdfast_types::BackendState;
 use holdfast_types::files::{FilesRecord, Generation, Save, SaveFormat};
+use holdfast_types::{BackendState, DroneId};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -131,7 +131,7 @@ pub fn show_drone(id: &[u8], drone: &DroneRecord) -> String {
     }
     format!(
         "{} {} pool={:?} incarnation={} session={} backends={} draining={draining} heartbeat={heartbeat}",
-        row_keys::split_drone(id).unwrap_or(-1),
+        row_keys::split_drone(id).unwrap_or(DroneId(-1)),
         drone.name,
         drone.pool,
         drone.incarnation,

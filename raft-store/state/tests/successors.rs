@@ -9,7 +9,7 @@ use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_tables::{Outage, RestoreOrigin, TermStart};
-use holdfast_types::KeyConfig;
+use holdfast_types::{DroneId, KeyConfig};
 
 const FORMED_MS: u64 = 1_000_000;
 
@@ -71,9 +71,9 @@ fn a_superseded_cluster_grants_and_renews_nothing_until_it_is_resumed() {
         assert!(matches!(acquired, Outcome::Acquired(_)), "{acquired:?}");
     }
     let keys = vec![RenewKey { id: "in-round".to_owned(), token: None }];
-    run(&mut replica, Command::Batch(vec![FromDrone::RenewAndJoin(Renew { drone_id: 1, keys })]));
+    run(&mut replica, Command::Batch(vec![FromDrone::RenewAndJoin(Renew { drone_id: DroneId(1), keys })]));
     let round = RenewRound { own_ttl_ms: None, serial: replica.index, leave: Vec::new(), members: 1 };
-    let round = Command::Batch(vec![FromDrone::RenewRound { drone_id: 1, round }]);
+    let round = Command::Batch(vec![FromDrone::RenewRound { drone_id: DroneId(1), round }]);
     let Outcome::Locked { token, .. } = run(&mut replica, lock("held")) else { panic!("not locked") };
     let KeyConfig { namespace, name, .. } = key("held", "");
     let held = Command::RenewLock(LockToken { namespace, name, token });

@@ -47,7 +47,7 @@ fn outside_its_namespaces_a_template_is_refused_as_a_deleted_one_is() {
             let by_url = start(key(name, ""), "t", url.clone(), "b", BOTH);
             assert_eq!(fleet.apply(by_url), Outcome::Refused(Refusal::UrlRevoked));
         }
-        assert_eq!(fleet.apply(by_holder(running.drone.id, &id, token, 1, Some(1))), missing);
+        assert_eq!(fleet.apply(by_holder(running.drone.id.0, &id, token, 1, Some(1))), missing);
         assert_eq!(fleet.backend(&id), running);
     }
 }

@@ -37,7 +37,7 @@ fn asked(replica: &Replica) -> [usize; 3] {
     let (backends, _) = replica.view().backends("", None, usize::MAX - 1).unwrap();
     let mut asked = [0; 3];
     for (_, backend) in backends.iter().filter(|(_, backend)| backend.termination_asked == SWEPT) {
-        asked[usize::try_from(backend.drone.id).unwrap() - 1] += 1;
+        asked[usize::try_from(backend.drone.id.0).unwrap() - 1] += 1;
     }
     asked
 }

@@ -14,6 +14,7 @@ use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, encode};
 use holdfast_tables::{ReadState, Table, row_keys};
+use holdfast_types::DroneId;
 use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
 use serde_json::json;
 
@@ -79,7 +80,7 @@ impl FleetOnTrial {
     }
 
     fn change(&mut self, drone_id: i32, change: FilesChange) -> Verdict {
-        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (drone_id, data_id));
+        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (DroneId(drone_id), data_id));
         match self.fleet.apply(command(STORE, 1, FilesAction::Change { key: key("k", ""), drone, change })) {
             Outcome::Files(verdict, _) => verdict,
             other => panic!("{other:?}"),

@@ -15,7 +15,7 @@ use holdfast_state::templates::{
 };
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::files::FilesChange;
-use holdfast_types::{DroneCondition, TerminationReason};
+use holdfast_types::{DroneCondition, DroneId, TerminationReason};
 
 const WATCH_MS: u64 = 20_000;
 
@@ -187,7 +187,8 @@ fn a_start_on_a_drone_that_cannot_use_the_store_is_blamed_on_the_version_only_if
         let id = fleet.start("k", &[1]).unwrap();
         if gets_files {
             let change = FilesChange::Open { token: fleet.backend(&id).token, head: None, continues: false };
-            let open = FilesAction::Change { key: key("k", ""), drone: Some((1, "d1".to_owned())), change };
+            let open =
+                FilesAction::Change { key: key("k", ""), drone: Some((DroneId(1), "d1".to_owned())), change };
             fleet.apply(files::command(files::STORE, 1, open));
         }
         fleet.kill(&id, TerminationReason::InternalError);

@@ -1,6 +1,6 @@
 //! Builds and parses the row keys of each table.
 
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 
 pub const FORMAT: &[u8] = b"format";
 /// The row with the index of the entry that last raised the format level, as a `u64`.
@@ -119,12 +119,12 @@ pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Builds a drone's row key. Ids are positive, so keys sort in numeric order.
-pub fn drone(drone_id: i32) -> Vec<u8> {
-    drone_id.cast_unsigned().to_be_bytes().to_vec()
+pub fn drone(drone_id: DroneId) -> Vec<u8> {
+    drone_id.0.cast_unsigned().to_be_bytes().to_vec()
 }
 
-pub fn split_drone(key: &[u8]) -> Option<i32> {
-    Some(u32::from_be_bytes(key.try_into().ok()?).cast_signed())
+pub fn split_drone(key: &[u8]) -> Option<DroneId> {
+    Some(DroneId(i32::from_be_bytes(key.try_into().ok()?)))
 }
 
 /// Returns the row key of event `number` in a ring buffer of `kept` slots.
@@ -141,8 +141,8 @@ pub fn split_member(key: &[u8]) -> Option<u64> {
     Some(u64::from_be_bytes(key.try_into().ok()?))
 }
 
-pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
-    [&drone_id.to_be_bytes(), backend_id.as_bytes()].concat()
+pub fn drone_backend(drone_id: DroneId, backend_id: &str) -> Vec<u8> {
+    [&drone_id.0.to_be_bytes(), backend_id.as_bytes()].concat()
 }
 
 /// Extracts the backend id from a row key of `drone_backends`.
@@ -152,14 +152,14 @@ pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
 }
 
 /// Returns the first key after all keys that begin with `drone_id`.
-pub fn after_drone(drone_id: i32) -> Vec<u8> {
-    drone_id.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
+pub fn after_drone(drone_id: DroneId) -> Vec<u8> {
+    drone_id.0.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
 }
 
 pub const ACTION_BYTES: usize = 16;
 
-pub fn action(drone_id: i32, index: u64, sub: u32) -> Vec<u8> {
-    [&drone_id.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
+pub fn action(drone_id: DroneId, index: u64, sub: u32) -> Vec<u8> {
+    [&drone_id.0.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
 }
 
 /// Formats the id by which messages to a drone identify an action.

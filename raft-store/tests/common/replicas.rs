@@ -9,7 +9,7 @@ use holdfast_state::entry::{Holder, Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_state::starts::Acquire;
 use holdfast_tls::PeerTls;
-use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer};
+use holdfast_types::{BackendState, BackendStatus, DroneId, KeyConfig, Labels, LeaseConfig, Offer};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -180,24 +180,24 @@ pub fn register(session: &str) -> Command {
     })
 }
 
-pub async fn drone(store: &Store, session: &str) -> i32 {
+pub async fn drone(store: &Store, session: &str) -> DroneId {
     let answer = propose(store, register(session)).await.outcome;
     let Outcome::Registered { drone_id } = answer else { panic!("not registered: {answer:?}") };
     beat(store, drone_id, session).await;
     drone_id
 }
 
-pub fn heartbeat(drone_id: i32, session: &str) -> Command {
+pub fn heartbeat(drone_id: DroneId, session: &str) -> Command {
     let beat =
         HeartbeatItem { drone_id, session: session.into(), local_time_ms: 1_000, clock_error_ppm: None };
     Command::Heartbeats(vec![beat])
 }
 
-pub async fn beat(store: &Store, drone_id: i32, session: &str) {
+pub async fn beat(store: &Store, drone_id: DroneId, session: &str) {
     propose(store, heartbeat(drone_id, session)).await;
 }
 
-pub fn acquire(name: &str, backend_id: &str, drone_id: i32, executable_bytes: usize) -> Command {
+pub fn acquire(name: &str, backend_id: &str, drone_id: DroneId, executable_bytes: usize) -> Command {
     Command::Acquire(Box::new(Acquire {
         key: KeyConfig { name: name.into(), ..KeyConfig::default() },
         spawn: Some(Spawn {
@@ -219,7 +219,7 @@ pub fn acquire(name: &str, backend_id: &str, drone_id: i32, executable_bytes: us
 }
 
 /// Acquires a key. On a loaded machine the drone's last heartbeat can be too old, and is repeated.
-pub async fn take(store: &Store, drone_id: i32, session: &str, command: Command) -> Holder {
+pub async fn take(store: &Store, drone_id: DroneId, session: &str, command: Command) -> Holder {
     loop {
         match propose(store, command.clone()).await.outcome {
             Outcome::Acquired(holder) => return holder,
@@ -230,7 +230,7 @@ pub async fn take(store: &Store, drone_id: i32, session: &str, command: Command)
 }
 
 /// Acquires `count` keys `{prefix}0`, `{prefix}1`, … for a drone whose heartbeat is kept fresh.
-pub async fn hold(store: &Store, drone_id: i32, prefix: &str, count: usize, executable_bytes: usize) {
+pub async fn hold(store: &Store, drone_id: DroneId, prefix: &str, count: usize, executable_bytes: usize) {
     let all = (0..count).map(|n| async move {
         let command =
             acquire(&format!("{prefix}{n}"), &format!("ba-{prefix}{n}"), drone_id, executable_bytes);
@@ -240,7 +240,7 @@ pub async fn hold(store: &Store, drone_id: i32, prefix: &str, count: usize, exec
 }
 
 /// Reports backends as ended.
-pub async fn end(store: &Store, drone_id: i32, backends: Vec<String>) {
+pub async fn end(store: &Store, drone_id: DroneId, backends: Vec<String>) {
     let ended = BackendState::Terminated {
         last_status: BackendStatus::Ready,
         termination: None,

@@ -12,11 +12,12 @@ use holdfast_state::log::{Command, Proposal, apply};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, Format, decode, encode_at};
 use holdfast_tables::{MemState, Position, StateError, Txn, View};
+use holdfast_types::DroneId;
 
 /// Rows of each listing that is read after a history.
 const ROWS_MAX: usize = 100;
 /// The id of the first drone that registers.
-const DRONE: i32 = 1;
+const DRONE: DroneId = DroneId(1);
 
 pub fn entry(input: &[u8]) -> bool {
     let Ok(entry) = decode_entry(1, &input.to_vec().into()) else { return false };

@@ -10,6 +10,7 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::files::FileReads;
 use holdfast_state::starts::{CANDIDATES_MAX, Need};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 
@@ -61,7 +62,7 @@ fn need_once_saved(need: &Need) -> Option<Need> {
 }
 
 /// Returns the `others` (id, backend count) with at most average load, if the key's home drone is crowded.
-fn targets_if_crowded(home_backends: u64, others: &[(i32, u64)]) -> Vec<i32> {
+fn targets_if_crowded(home_backends: u64, others: &[(DroneId, u64)]) -> Vec<DroneId> {
     let drones = others.len() as u64;
     let total: u64 = others.iter().map(|(_, backends)| backends).sum();
     if 2 * drones * home_backends < 3 * total + 2 * drones * CROWDED_MARGIN {
@@ -77,9 +78,9 @@ impl SuitableDrones<'_> {
         &self,
         home: &ListedDrone,
         own_term: Option<u64>,
-        presence: &DronePresence<impl Fn(i32) -> bool>,
+        presence: &DronePresence<impl Fn(DroneId) -> bool>,
         rng: &mut impl RngExt,
-    ) -> Vec<i32> {
+    ) -> Vec<DroneId> {
         let record = &home.record;
         if record.backend_count < CROWDED_MARGIN {
             return Vec::new();
@@ -106,10 +107,10 @@ mod tests {
 
     #[test]
     fn only_a_home_with_far_more_than_its_share_is_left() {
-        assert_eq!(targets_if_crowded(11, &[(2, 0), (3, 0)]), [2, 3]);
-        assert_eq!(targets_if_crowded(154, &[(2, 150), (3, 50)]), [3]);
-        assert!(targets_if_crowded(153, &[(2, 150), (3, 50)]).is_empty());
-        assert!(targets_if_crowded(3, &[(2, 0)]).is_empty());
+        assert_eq!(targets_if_crowded(11, &[(DroneId(2), 0), (DroneId(3), 0)]), [2, 3].map(DroneId));
+        assert_eq!(targets_if_crowded(154, &[(DroneId(2), 150), (DroneId(3), 50)]), [DroneId(3)]);
+        assert!(targets_if_crowded(153, &[(DroneId(2), 150), (DroneId(3), 50)]).is_empty());
+        assert!(targets_if_crowded(3, &[(DroneId(2), 0)]).is_empty());
         assert!(targets_if_crowded(100, &[]).is_empty());
     }
 

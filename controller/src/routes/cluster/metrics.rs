@@ -26,6 +26,7 @@ use holdfast_state::backends::{BackendReads, Demand, DroneReads, DroneRecord};
 use holdfast_state::files::{BackupReads, FileReads, FilesStoreRecord};
 use holdfast_state::templates::{TemplateCounts, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -215,7 +216,7 @@ fn certificates(scrape: &mut Scrape, mut of: CertificateVerdict) {
 /// Counts the backends whose drone has been silent for longer than their key's renewal interval.
 fn overdue_backends<R: ReadState>(
     view: &View<R>,
-    (drone_id, drone): (i32, &DroneRecord),
+    (drone_id, drone): (DroneId, &DroneRecord),
     silent_ms: u64,
     demand: &Demand,
     reads_left: &mut usize,
@@ -495,12 +496,16 @@ mod tests {
         let mut put = |table, key: &[u8], value| writes.insert((table, key.to_vec()), Some(value));
         put(Table::Meta, row_keys::FORMAT, FORMAT_LEVEL_MAX.to_be_bytes().to_vec());
         put(Table::Meta, row_keys::CLUSTER, encode(&cluster));
-        put(Table::Drones, &row_keys::drone(1), encode(&drone));
-        put(Table::DronesHeard, &row_keys::timed(0, &row_keys::drone(1)), Vec::new());
+        put(Table::Drones, &row_keys::drone(DroneId(1)), encode(&drone));
+        put(Table::DronesHeard, &row_keys::timed(0, &row_keys::drone(DroneId(1))), Vec::new());
         for (number, &ttl_ms) in own_ttls_ms.iter().enumerate() {
             let id = format!("ba-{number}");
             put(Table::Backends, id.as_bytes(), encode(&BackendRecord { ttl_ms, ..test_records::backend() }));
-            put(Table::DroneBackends, &row_keys::drone_backend(1, &id), 9_u64.to_be_bytes().to_vec());
+            put(
+                Table::DroneBackends,
+                &row_keys::drone_backend(DroneId(1), &id),
+                9_u64.to_be_bytes().to_vec(),
+            );
         }
         let mut state = MemState::default();
         state.commit(writes);

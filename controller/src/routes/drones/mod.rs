@@ -26,6 +26,7 @@ use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_state::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
 use holdfast_tables::{ReadState, View};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 
@@ -33,7 +34,7 @@ const SCAN_DRONES: usize = 1000;
 /// Maximum drones scanned for one page that is filtered by cluster.
 const PAGE_READS_MAX: usize = 10_000;
 
-type Rows = Vec<(i32, DroneRecord)>;
+type Rows = Vec<(DroneId, DroneRecord)>;
 
 /// Returns true if the drone could get backends if it were not draining.
 fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
@@ -67,7 +68,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand, stores: &KnownStores)
 }
 
 pub fn info(
-    id: i32,
+    id: DroneId,
     drone: DroneRecord,
     lost: bool,
     now_ms: u64,
@@ -78,7 +79,7 @@ pub fn info(
     let state = drone_state(&drone, now_ms, demand, clocks, stores);
     let scheduling = drone.scheduling();
     DroneInfo {
-        id,
+        id: id.0,
         lost,
         ready: state == "ready",
         state: Some(state.to_owned()),
@@ -108,10 +109,10 @@ pub fn info(
 fn page<R: ReadState>(
     view: &View<R>,
     cluster: Option<&str>,
-    mut after: i32,
+    mut after: DroneId,
     limit: usize,
     reads_max: usize,
-) -> Result<(Rows, Option<i32>), Failure> {
+) -> Result<(Rows, Option<DroneId>), Failure> {
     let mut found = Vec::new();
     let mut reads = 0;
     loop {
@@ -213,7 +214,7 @@ async fn cluster_state(
     let state = scan(move || {
         let demand = &demand(&point.view)?;
         // Read all drones, since Plane's format has no paging.
-        let (rows, _) = page(&point.view, Some(&cluster), 0, usize::MAX, usize::MAX)?;
+        let (rows, _) = page(&point.view, Some(&cluster), DroneId(0), usize::MAX, usize::MAX)?;
         let stores = &point.view.files_stores()?;
         let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand, stores)).collect();
         Ok(ClusterState { drones, proxies: proxies(point.view.proxies()?, &cluster, point.now_ms) })
@@ -227,14 +228,14 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
         check_cluster("cluster", cluster)?;
     }
     let limit = query.limit()?;
-    let after = query.cursor()?.map_or(Ok(0), |text| text.parse::<i32>()).map_err(|_| bad_cursor())?;
+    let after = query.cursor()?.map_or(Ok(0), |text| text.parse()).map(DroneId).map_err(|_| bad_cursor())?;
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
         let demand = &demand(&point.view)?;
         let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
         let clocks = &ClockCensus::read(&point.view, point.now_ms)?;
         let stores = &point.view.files_stores()?;
-        let row = |(id, drone): (i32, DroneRecord)| {
+        let row = |(id, drone): (DroneId, DroneRecord)| {
             let is_lost = point.view.is_declared_lost(&drone)?;
             let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
             Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand, clocks, stores) })
@@ -397,12 +398,12 @@ mod tests {
                             "controller": "controller-2", "controller_heartbeat_age": 2}})
         );
         assert!(
-            !info(1, drone.clone(), false, 12_999, demand, &ClockCensus::default(), &[]).ready,
+            !info(DroneId(1), drone.clone(), false, 12_999, demand, &ClockCensus::default(), &[]).ready,
             "draining"
         );
         assert!(!state(drone.clone(), 40_000, demand, &[]).ready, "it has missed ten heartbeats");
         let leaving = DroneRecord { draining: false, stopping: true, drain_deadline_ms: Some(7), ..drone };
-        let shown = info(1, leaving.clone(), false, 12_999, demand, &ClockCensus::default(), &[]);
+        let shown = info(DroneId(1), leaving.clone(), false, 12_999, demand, &ClockCensus::default(), &[]);
         assert!(shown.draining && shown.stopping && !shown.ready && shown.drain_deadline == Some(7));
         let shown = state(leaving, 12_999, demand, &[]);
         assert!(shown.draining && shown.ready && shown.drain_deadline == Some(7));

@@ -31,7 +31,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::FileReads;
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -103,7 +103,7 @@ pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
     named: Option<&str>,
-) -> Result<(FilesStoreInfo, Vec<(i32, DroneRecord)>), Failure> {
+) -> Result<(FilesStoreInfo, Vec<(DroneId, DroneRecord)>), Failure> {
     named.iter().try_for_each(|url| check_store("store", url))?;
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = key.map(|key| view.files(key)).transpose()?.flatten();

@@ -40,7 +40,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::StartFilesReads;
 use holdfast_state::templates::{KeyVersionReads, TemplateReads};
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::KeyName;
+use holdfast_types::{DroneId, KeyName};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
@@ -51,7 +51,7 @@ const STATUS_BACKENDS_MAX: usize = 10;
 fn info<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
-    drones: &mut HashMap<i32, String>,
+    drones: &mut HashMap<DroneId, String>,
     key: NamedKey,
 ) -> Result<KeyInfo, Failure> {
     let record = key.record;

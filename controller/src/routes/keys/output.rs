@@ -22,6 +22,7 @@ use holdfast_keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
 use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
@@ -77,7 +78,7 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
 }
 
 /// Returns the Holdfast drones heard from in the last week, by id. Only they can have archived output.
-fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failure> {
+fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<DroneId, DroneRecord>, Failure> {
     let since_ms = point.now_ms.saturating_sub(OUTPUT_KEEP_MS);
     let mut drones = BTreeMap::new();
     point.view.each_recent_drone(since_ms, |id, drone| {
@@ -88,7 +89,12 @@ fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failur
     Ok(drones)
 }
 
-async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: &ArchiveScope) -> KeyOutputs {
+async fn search_drone(
+    reader: &DroneReader,
+    id: DroneId,
+    drone: DroneRecord,
+    scope: &ArchiveScope,
+) -> KeyOutputs {
     let Some(lines) = reader.lines(&drone, TextSource::ArchiveIndex(scope.clone())).await else {
         return KeyOutputs { outputs: Vec::new(), unsearched_drones: 1 };
     };
@@ -98,7 +104,7 @@ async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: 
         drone: drone.name.clone(),
         fencing_token: archived.token,
         ended_ago_ms: Some(archived.ended_ago_ms),
-        archive: Some(id),
+        archive: Some(id.0),
     });
     KeyOutputs { outputs: outputs.collect(), unsearched_drones: 0 }
 }
@@ -149,7 +155,7 @@ fn number<T: FromStr + Copy + TryInto<u64>>(query: &QueryArgs, name: &'static st
 
 async fn read(reader: DroneReader, query: QueryArgs) -> Result<Response, Failure> {
     let key = named_key(&reader.caller, &query)?;
-    let archive: i32 = number(&query, "archive")?;
+    let archive = DroneId(number(&query, "archive")?);
     let token: u64 = number(&query, "fencing_token")?;
     let tail = tail_in_query(&query)?;
     let point = reader.app.read(Consistency::Linearizable).await?;

@@ -1,7 +1,7 @@
 //! The commands for alarms. Times are wall-clock times, in milliseconds since 1970.
 
 use bincode::{Decode, Encode};
-use holdfast_types::KeyConfig;
+use holdfast_types::{DroneId, KeyConfig};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum AlarmCommand {
@@ -16,7 +16,7 @@ pub enum AlarmCommand {
     },
     /// A backend sets the alarm of the key that it holds, or deletes it.
     ByHolder {
-        drone_id: i32,
+        drone_id: DroneId,
         backend_id: String,
         token: u64,
         /// The number of the backend's request. The command is ignored unless this exceeds the previous one.

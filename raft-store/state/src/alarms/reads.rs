@@ -5,7 +5,7 @@ use crate::templates::TemplateReads;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
-use holdfast_types::{KeyConfig, KeyName};
+use holdfast_types::{DroneId, KeyConfig, KeyName};
 
 /// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns a backend's record if, at `now_ms`, it holds its key on drone `drone_id` with `token`.
     fn holding_backend(
         &self,
-        drone_id: i32,
+        drone_id: DroneId,
         backend_id: &str,
         token: u64,
         now_ms: u64,

@@ -13,11 +13,11 @@ use super::writes::{
 use crate::entry::{Changed, CommandResult, Context, Refusal, SPAWN_SUB, Wakeup, full, wake};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
+use holdfast_types::{BackendStatus, DroneId, TerminationKind, TerminationReason};
 
 pub(crate) fn ack_actions(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     session: &str,
     action_ids: &[String],
 ) -> Result<(), StateError> {

@@ -1,7 +1,7 @@
 use super::launch::Launch;
 use crate::entry::{encode_with_mask, extensible};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
-use holdfast_types::Labels;
+use holdfast_types::{DroneId, Labels};
 
 /// The backend that an acquisition starts. The proposer generates the random values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub struct Spawn {
     pub labels: Labels,
     /// At most [`crate::starts::CANDIDATES_MAX`] drone ids. The best-ranked eligible drone is chosen, and a
     /// tie goes to the drone with the fewest backends.
-    pub candidates: Vec<i32>,
+    pub candidates: Vec<DroneId>,
     pub launch: Launch,
     /// The backend's maximum lifetime, counted from the acquisition in cluster time.
     pub lifetime_limit_seconds: Option<u32>,

@@ -7,25 +7,26 @@ use easy_ext::ext;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, row_keys,
 };
+use holdfast_types::DroneId;
 
 /// The page size for scanning a drone's backends. It is small because most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
 
 #[ext(DroneReads)]
 pub impl<R: ReadState> View<R> {
-    fn drone(&self, id: i32) -> Result<Option<DroneRecord>, StateError> {
+    fn drone(&self, id: DroneId) -> Result<Option<DroneRecord>, StateError> {
         self.read(Table::Drones, &row_keys::drone(id))
     }
 
     /// Returns a drone that another record refers to. A missing drone means that the state is damaged.
-    fn known_drone(&self, id: i32) -> Result<DroneRecord, StateError>
+    fn known_drone(&self, id: DroneId) -> Result<DroneRecord, StateError>
     where
         R: ConsistentState,
     {
         self.drone(id)?.ok_or_else(|| damaged(unknown_drone(id)))
     }
 
-    fn drone_by_name(&self, cluster: &str, name: &str) -> Result<Option<(i32, DroneRecord)>, StateError> {
+    fn drone_by_name(&self, cluster: &str, name: &str) -> Result<Option<(DroneId, DroneRecord)>, StateError> {
         let read_id = || {
             let row = self.0.get(Table::DroneNames, &row_keys::pair(cluster, name))?;
             row.map(|id| row_keys::split_drone(&id).ok_or_else(|| damaged("a drone name leads to no id")))
@@ -43,9 +44,9 @@ pub impl<R: ReadState> View<R> {
         self.records(Table::LostDrones, &[], None, limit, Ok)
     }
 
-    fn drones(&self, after: i32, limit: usize) -> Result<Vec<(i32, DroneRecord)>, StateError> {
+    fn drones(&self, after: DroneId, limit: usize) -> Result<Vec<(DroneId, DroneRecord)>, StateError> {
         let id = |key: Vec<u8>| row_keys::split_drone(&key).ok_or_else(|| damaged("a drone's key"));
-        self.records(Table::Drones, &row_keys::drone(after.saturating_add(1)), None, limit, id)
+        self.records(Table::Drones, &row_keys::drone(DroneId(after.0.saturating_add(1))), None, limit, id)
     }
 
     /// Calls `look` for every drone heard from since `since_ms`, and possibly for others. A drone that sends
@@ -53,7 +54,7 @@ pub impl<R: ReadState> View<R> {
     fn each_recent_drone(
         &self,
         since_ms: u64,
-        mut look: impl FnMut(i32, DroneRecord),
+        mut look: impl FnMut(DroneId, DroneRecord),
     ) -> Result<(), StateError> {
         let start = row_keys::timed(since_ms.saturating_sub(HEARD_REINDEX_MS), &[]);
         each_row(&self.0, Table::DronesHeard, start, None, |entry, _| {
@@ -69,7 +70,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns the ids and fencing tokens of up to `limit` of a drone's live backends, after the id `after`.
     fn drone_backends(
         &self,
-        drone_id: i32,
+        drone_id: DroneId,
         after: Option<&str>,
         limit: usize,
     ) -> Result<Vec<(String, u64)>, StateError> {
@@ -90,7 +91,7 @@ pub impl<R: ReadState> View<R> {
     /// Calls `visit` for the backends of a drone that have not terminated, until it returns `false`.
     fn each_drone_backend(
         &self,
-        drone_id: i32,
+        drone_id: DroneId,
         mut visit: impl FnMut(BackendRecord) -> bool,
     ) -> Result<(), StateError> {
         let mut after: Option<String> = None;
@@ -114,12 +115,12 @@ pub impl<R: ReadState> View<R> {
     }
 }
 
-fn unknown_drone(id: i32) -> String {
+fn unknown_drone(id: DroneId) -> String {
     format!("a record leads to the unknown drone {id}")
 }
 
 /// Parses the drone id from an entry `{time_ms}{drone id}` of a time index.
-pub(crate) fn drone_of(table: Table, entry: &[u8]) -> Result<i32, StateError> {
+pub(crate) fn drone_of(table: Table, entry: &[u8]) -> Result<DroneId, StateError> {
     row_keys::split_timed(entry)
         .and_then(|(_, drone)| row_keys::split_drone(drone))
         .ok_or_else(|| damaged(format!("an entry of {}", table.name())))

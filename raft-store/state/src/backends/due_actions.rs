@@ -8,6 +8,7 @@ use super::records::BackendRecord;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, ensure, row_keys};
+use holdfast_types::DroneId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {
@@ -30,7 +31,7 @@ pub impl<R: ReadState> View<R> {
     /// backend has not started, it targets this session or incarnation, and its soft deadline has not passed.
     fn due_actions(
         &self,
-        drone_id: i32,
+        drone_id: DroneId,
         session: &str,
         after: Option<(u64, u32)>,
         now_ms: u64,

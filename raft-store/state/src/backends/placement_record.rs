@@ -4,7 +4,7 @@ use super::limits::{DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::FilesConfig;
-use holdfast_types::{DroneCondition, StartCause};
+use holdfast_types::{DroneCondition, DroneId, StartCause};
 use std::fmt;
 
 /// The template or program that a backend runs. Placement tracks its failures per namespace and drone.
@@ -42,12 +42,12 @@ pub struct StartRecord {
     /// The id of the key's previous backend, whose record may have been deleted since.
     pub previous: Option<String>,
     /// The drones of the key's consecutive failed backends, latest last.
-    pub failed_on: Vec<i32>,
+    pub failed_on: Vec<DroneId>,
     /// The drone where the previous backend was told to end before it was ready, perhaps because it hung.
-    pub cut_short_on: Option<i32>,
+    pub cut_short_on: Option<DroneId>,
     /// The drones in `failed_on` where this template version never became ready. If this start succeeds, they
     /// were at fault, and are demoted in placement.
-    pub suspects: Vec<i32>,
+    pub suspects: Vec<DroneId>,
     /// How many consecutive backends before this one never became ready, except those that were told to end.
     pub never_ready: u32,
     /// How many consecutive earlier backends of this version [were

@@ -8,7 +8,7 @@ use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::SaveId;
-use holdfast_types::{BackendState, BackendStatus, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, DroneId, KeyConfig, TerminationKind, TerminationReason};
 use std::net::SocketAddr;
 
 appended_field!(
@@ -83,7 +83,7 @@ pub struct BackendRecord {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct BackendDrone {
-    pub id: i32,
+    pub id: DroneId,
     pub presence: Presence,
     pub name: String,
     /// The id of the drone's data directory when the key was acquired, or `None` for a Plane drone. Only a

@@ -7,8 +7,9 @@ use super::records::{BackendRecord, Presence};
 use crate::entry::{Context, Wakeup, take_due, wake};
 use holdfast_keys::{Renewer, invalidate_renewability};
 use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::DroneId;
 
-pub(crate) fn actions_changed(cx: &mut Context, drone_id: i32) {
+pub(crate) fn actions_changed(cx: &mut Context, drone_id: DroneId) {
     wake(cx, Wakeup::Actions { drone_id });
 }
 
@@ -32,23 +33,28 @@ pub(crate) fn index_backend_end(cx: &mut Context, id: &str, record: &mut Backend
 /// Returns drone `id` if `session` is its latest. An older session may belong to an earlier process.
 pub(crate) fn drone_of_session(
     cx: &Context,
-    id: i32,
+    id: DroneId,
     session: &str,
 ) -> Result<Option<DroneRecord>, StateError> {
     Ok(cx.view().drone(id)?.filter(|drone| drone.session.id == session))
 }
 
-pub(crate) fn put_drone(cx: &mut Context, id: i32, record: &DroneRecord) {
+pub(crate) fn put_drone(cx: &mut Context, id: DroneId, record: &DroneRecord) {
     cx.put(Table::Drones, row_keys::drone(id), record);
 }
 
 /// Records in the index `drones_heard` that the drone was just heard from. The caller writes the record.
-pub(crate) fn index_drone(cx: &mut Context, id: i32, record: &mut DroneRecord) {
+pub(crate) fn index_drone(cx: &mut Context, id: DroneId, record: &mut DroneRecord) {
     let from_ms = record.heard_indexed_at_ms.replace(cx.now_ms);
     cx.reindex(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
 }
 
-pub(crate) fn put_action(cx: &mut Context, drone_id: i32, (index, sub): (u64, u32), record: &ActionRecord) {
+pub(crate) fn put_action(
+    cx: &mut Context,
+    drone_id: DroneId,
+    (index, sub): (u64, u32),
+    record: &ActionRecord,
+) {
     cx.put(Table::Actions, row_keys::action(drone_id, index, sub), record);
     actions_changed(cx, drone_id);
 }
@@ -56,7 +62,7 @@ pub(crate) fn put_action(cx: &mut Context, drone_id: i32, (index, sub): (u64, u3
 /// Deletes an action if it exists. Wakes no session, since there is nothing new to send.
 pub(crate) fn delete_action(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     (index, sub): (u64, u32),
 ) -> Result<(), StateError> {
     let key = row_keys::action(drone_id, index, sub);

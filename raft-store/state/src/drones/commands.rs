@@ -3,7 +3,7 @@ use bincode::{Decode, Encode};
 use holdfast_keys::{RenewKey, RenewRound};
 use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS};
-use holdfast_types::{BackendState, BackendsDigest, DroneCondition, Offer};
+use holdfast_types::{BackendState, BackendsDigest, DroneCondition, DroneId, Offer};
 
 /// A drone's command in a [`crate::log::Command::Batch`]. Ignored if its session or incarnation is stale.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -12,13 +12,13 @@ pub enum FromDrone {
     ReportStates(ReportStates),
     /// Acknowledges actions. An empty `action_ids` means that the drone has closed this session's socket.
     AckActions {
-        drone_id: i32,
+        drone_id: DroneId,
         session: String,
         action_ids: Vec<String>,
     },
     /// An activity notice: how long the drone's backends have been without connections.
     Activity {
-        drone_id: i32,
+        drone_id: DroneId,
         incarnation: String,
         /// The notice's sequence number within this run of the drone. For each backend, the latest wins.
         activity_id: i64,
@@ -26,14 +26,14 @@ pub enum FromDrone {
     },
     /// The drone is shutting down and takes no new backends.
     Stopping {
-        drone_id: i32,
+        drone_id: DroneId,
         session: String,
     },
     Listed(Listed),
     /// Like [`Renew`], and also adds the keys to the drone's renewal rounds, which renew keys in bulk.
     RenewAndJoin(Renew),
     RenewRound {
-        drone_id: i32,
+        drone_id: DroneId,
         round: RenewRound,
     },
 }
@@ -95,7 +95,7 @@ pub struct RegisterDrone {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct HeartbeatItem {
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     /// The heartbeat is ignored if the drone has a newer session.
     pub session: String,
     /// The drone's clock, in milliseconds.
@@ -110,7 +110,7 @@ pub struct HeartbeatItem {
 /// come from an earlier process, which does not know of the spawns sent to its successor.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ReportStates {
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     pub session: String,
     pub reports: Vec<StateReport>,
 }
@@ -126,7 +126,7 @@ pub struct StateReport {
 /// One batch of differences between the state and a drone's backend list ([`crate::drones::Listing`]).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Listed {
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     pub session: String,
     /// Backends that the drone did not list, with their tokens.
     pub absent: Vec<(String, u64)>,
@@ -167,6 +167,6 @@ encode_with_mask!(RegisterDrone);
 /// Renews keys whose backends run on one drone.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Renew {
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     pub keys: Vec<RenewKey>,
 }

@@ -10,7 +10,7 @@ use crate::backends::{
 use crate::entry::{Context, SPAWN_SUB};
 use crate::files::CodeReads;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::{TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, TerminationKind, TerminationReason};
 
 pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), StateError> {
     let drone_id = listed.drone_id;
@@ -63,7 +63,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
 /// Resends the spawn of a backend that its drone did not list, or marks it as leaving. Its key stays held.
 fn handle_absent(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     drone: &DroneRecord,
     id: &str,
     token: u64,
@@ -98,7 +98,7 @@ fn handle_absent(
 /// Redirects an undelivered spawn to the drone's current incarnation. Returns false if it cannot be sent.
 fn redirect_spawn(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     drone: &DroneRecord,
     id: &str,
     backend: &BackendRecord,

@@ -18,13 +18,13 @@ use super::commands::Listed;
 use super::limits::LISTED_PER_ENTRY_MAX;
 use crate::backends::{BackendReads, DroneReads, DroneRecord, Presence};
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::{BackendStatus, ListedBackend};
+use holdfast_types::{BackendStatus, DroneId, ListedBackend};
 use std::collections::BTreeMap;
 
 /// A session's backend list, as far as it has been received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
-    drone_id: i32,
+    drone_id: DroneId,
     session: String,
     data_id: Option<String>,
     /// The drone may later reconnect without listing its backends, so orders to kill one must be stored.
@@ -49,7 +49,7 @@ impl Listing {
     /// Begins receiving the backend list of `drone`. `view` must include the session's registration.
     pub fn begin<R: ReadState>(
         view: &View<R>,
-        drone_id: i32,
+        drone_id: DroneId,
         drone: &DroneRecord,
     ) -> Result<Self, StateError> {
         let backends = view.drone_backends(drone_id, None, usize::MAX)?;
@@ -137,7 +137,7 @@ mod tests {
             (LISTED_PER_ENTRY_MAX + 1, 2, vec![LISTED_PER_ENTRY_MAX, 1, 2]),
         ] {
             let listing = Listing {
-                drone_id: 1,
+                drone_id: DroneId(1),
                 absent: (0..absent).map(|at| (format!("a{at}"), at as u64)).collect(),
                 ending: (0..ending).map(|at| format!("e{at}")).collect(),
                 ..Listing::default()
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn what_the_state_does_not_know_is_to_end_unless_it_has_ended() {
         let view = View(MemState::default());
-        let mut listing = Listing { drone_id: 1, ..Listing::default() };
+        let mut listing = Listing { drone_id: DroneId(1), ..Listing::default() };
         let item = |backend: &str, state| ListedBackend { backend: backend.into(), token: None, state };
         let ended = holdfast_types::BackendState::Terminated {
             last_status: BackendStatus::Ready,

@@ -12,7 +12,7 @@ use crate::entry::{CommandResult, Context, Drained, Refusal, Registered, Wakeup,
 use crate::files::{Departure, stop_awaiting};
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, damaged, each_row, row_keys};
-use holdfast_types::BackendsDigest;
+use holdfast_types::{BackendsDigest, DroneId};
 
 pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> CommandResult<Registered> {
     let (drone_id, old) = match cx.view().drone_by_name(&register.cluster, &register.name)? {
@@ -23,7 +23,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Comm
         None if cx.progress.last_drone_id == DRONE_ID_MAX => {
             return Err(full("the number of drones"));
         }
-        None => (cx.progress.last_drone_id + 1, None),
+        None => (DroneId(cx.progress.last_drone_id + 1), None),
     };
     refuse_lost(cx, register, old.as_ref())?;
     let restarted = old.as_ref().is_some_and(|old| old.incarnation != register.incarnation);
@@ -40,7 +40,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Comm
         repeat_spawns(cx, drone_id, register)?;
     }
     if old.is_none() {
-        cx.progress.last_drone_id = drone_id;
+        cx.progress.last_drone_id = drone_id.0;
         let name = row_keys::pair(&register.cluster, &register.name);
         cx.txn.put(Table::DroneNames, name, row_keys::drone(drone_id));
     }
@@ -96,7 +96,7 @@ pub(crate) fn register_drone(cx: &mut Context, register: &RegisterDrone) -> Comm
 /// still be sent. The drone then need not list its backends. This is common if it reconnects under load.
 fn lacks_only_spawns(
     cx: &Context,
-    drone_id: i32,
+    drone_id: DroneId,
     drone: &DroneRecord,
     offered: BackendsDigest,
     mut known: BackendsDigest,
@@ -117,7 +117,7 @@ fn lacks_only_spawns(
 /// Resends unacknowledged spawns to a reconnected drone of the Plane project. Their deadlines use its wall
 /// clock, so they stay valid. The drone may then start a backend twice, so the backend is marked first. A
 /// spawn that cannot be repeated is deleted, although the drone may have received it.
-fn repeat_spawns(cx: &mut Context, drone_id: i32, register: &RegisterDrone) -> Result<(), StateError> {
+fn repeat_spawns(cx: &mut Context, drone_id: DroneId, register: &RegisterDrone) -> Result<(), StateError> {
     let mut spawns = Vec::new();
     let start = row_keys::drone(drone_id);
     let end = row_keys::after_drone(drone_id);
@@ -219,7 +219,7 @@ pub(crate) fn drain_drone(
     Ok(Drained { updated, remaining: drone.backend_count })
 }
 
-pub(crate) fn note_stopping(cx: &mut Context, drone_id: i32, session: &str) -> Result<(), StateError> {
+pub(crate) fn note_stopping(cx: &mut Context, drone_id: DroneId, session: &str) -> Result<(), StateError> {
     if let Some(mut drone) = drone_of_session(cx, drone_id, session)?.filter(|drone| !drone.stopping) {
         drone.stopping = true;
         put_drone(cx, drone_id, &drone);

@@ -15,7 +15,7 @@ use crate::entry::{Context, ReportOutcome, SPAWN_SUB};
 use holdfast_keys::{KeyReads, release};
 use holdfast_tables::codec::FORMAT_LEVEL_LATE_ENDS;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, DroneId, TerminationKind, TerminationReason};
 
 pub(crate) fn report_states(
     cx: &mut Context,
@@ -48,7 +48,7 @@ pub(crate) fn report_states(
 /// Applies one report, and also returns whether `backend` changed. The caller writes the record.
 fn report_one(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     drone: &DroneRecord,
     report: &StateReport,
     backend: &mut BackendRecord,

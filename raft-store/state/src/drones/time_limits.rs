@@ -20,7 +20,7 @@ use crate::backends::{
 };
 use crate::entry::{Context, Idle};
 use holdfast_tables::{ReadState, StateError, Table, damaged, name_of, row_keys};
-use holdfast_types::{TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, TerminationKind, TerminationReason};
 
 /// A soft termination suffices, since the drone kills the backend after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
@@ -64,7 +64,7 @@ fn end_drained(cx: &mut Context, until: &[u8]) -> Result<(), StateError> {
 
 pub(crate) fn record_activity(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     incarnation: &str,
     activity_id: i64,
     items: &[ActivityReport],
@@ -84,7 +84,7 @@ pub(crate) fn record_activity(
 /// Records a backend's activity, and ends it if idle for too long. Otherwise returns the milliseconds left.
 fn apply_activity(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     incarnation: &str,
     activity_id: i64,
     item: &ActivityReport,

@@ -1,7 +1,7 @@
 use bincode::{Decode, Encode};
 use holdfast_keys::{KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
-use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
+use holdfast_types::{BackendState, DroneId, KeyConfig, LeaseConfig, TerminationKind};
 
 /// The encoded result of a command (`results.rs`). Peers send it and idempotency records store it, so its
 /// layout is a format.
@@ -20,7 +20,7 @@ pub enum Outcome {
     /// One outcome per renewal, in order.
     Renewed(Vec<RenewOutcome>),
     Registered {
-        drone_id: i32,
+        drone_id: DroneId,
     },
     Updated(bool),
     /// One outcome per state report, in order. Empty if the drone has a newer session.

@@ -7,6 +7,7 @@
 use super::outcome::{Holder, Outcome, Refusal, ReportOutcome};
 use holdfast_keys::{Grant, KeyRefusal, RenewOutcome};
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use holdfast_types::files::{FilesRecord, Verdict};
 
 /// The result of a rule that can refuse its command.
@@ -65,7 +66,7 @@ pub struct Stale;
 pub struct Deferred;
 
 pub struct Registered {
-    pub drone_id: i32,
+    pub drone_id: DroneId,
 }
 
 pub struct Drained {

@@ -1,11 +1,12 @@
 use holdfast_keys::{KeyNotice, Renewal};
+use holdfast_types::DroneId;
 
 /// A notification of a change that an entry made, for the sessions and requests that wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Wakeup {
     /// The drone has a new pending action.
     Actions {
-        drone_id: i32,
+        drone_id: DroneId,
     },
     /// The state of a backend changed.
     Backend {
@@ -20,12 +21,12 @@ pub enum Wakeup {
     Renewed(Renewal),
     /// The drone has a newer session.
     Session {
-        drone_id: i32,
+        drone_id: DroneId,
         session: String,
     },
     /// The drone has closed the socket of its newest session.
     SessionClosed {
-        drone_id: i32,
+        drone_id: DroneId,
     },
     /// An access token was revoked or has expired.
     AccessTokens,

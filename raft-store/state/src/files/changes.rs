@@ -14,10 +14,10 @@ use crate::entry::{CommandResult, Context, FilesVerdict, Wakeup, full, wake};
 use holdfast_keys::{KeyChange, KeyHolder, record_event};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES;
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{
     ChangeContext, FilesChange, FilesRecord, Holding, Home, ReplicaId, SaveFormat, Verdict,
 };
+use holdfast_types::{DroneId, KeyConfig};
 
 /// A callback that runs after a key's files record changes, to settle an alarm that waits for a save.
 pub(crate) type OnChange = fn(&mut Context, &KeyConfig) -> Result<(), StateError>;
@@ -26,7 +26,7 @@ pub(super) fn change_files(
     cx: &mut Context,
     (url, mut store): (&str, FilesStoreRecord),
     key: &KeyConfig,
-    drone: Option<&(i32, String)>,
+    drone: Option<&(DroneId, String)>,
     change: &FilesChange,
     replicas: &[ReplicaId],
     on_change: OnChange,
@@ -91,7 +91,7 @@ fn change_context(
     cx: &Context,
     store: &FilesStoreRecord,
     key: &KeyConfig,
-    drone: Option<&(i32, String)>,
+    drone: Option<&(DroneId, String)>,
     record: &FilesRecord,
 ) -> Result<ChangeContext, StateError> {
     let view = cx.view();

@@ -1,8 +1,8 @@
 //! The commands for files, and for the replicas of the built-in store.
 
 use bincode::{Decode, Encode};
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{DirectoryId, FilesChange, ReplicaId, Save, SaveId};
+use holdfast_types::{DroneId, KeyConfig};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[expect(
@@ -51,7 +51,7 @@ pub enum FilesAction {
     Change {
         key: KeyConfig,
         /// The id and data id of the requesting drone. `None` for an operator.
-        drone: Option<(i32, String)>,
+        drone: Option<(DroneId, String)>,
         change: FilesChange,
     },
     /// Moves a free key's record from the store `from` to this store, which has a copy of its last save,

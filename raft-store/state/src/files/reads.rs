@@ -4,8 +4,8 @@ use crate::backends::{BackendRecord, DroneReads, DroneRecord};
 use easy_ext::ext;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
+use holdfast_types::{DroneId, KeyConfig};
 
 #[ext(FileReads)]
 pub impl<R: ReadState> View<R> {
@@ -65,7 +65,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns the key's home drone, which last wrote its files, if it still has the same data directory.
-    fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
+    fn home_drone(&self, home: &Home) -> Result<Option<(DroneId, DroneRecord)>, StateError> {
         let drone = self.drone_by_name(&home.cluster, &home.drone)?;
         Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
     }

@@ -30,7 +30,7 @@ use holdfast_tables::old_levels::{
 };
 use holdfast_types::files::FilesChange;
 use holdfast_types::{
-    AccessGrant, AccessRole, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
+    AccessGrant, AccessRole, DroneCondition, DroneId, KeyConfig, TerminationKind, TerminationReason,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -216,7 +216,7 @@ pub enum Command {
     },
     /// Records the results of a drone's self-checks. Ignored if the drone has a newer session.
     DroneCondition {
-        drone_id: i32,
+        drone_id: DroneId,
         session: String,
         condition: DroneCondition,
     },

@@ -16,13 +16,14 @@ use holdfast_keys::{
     Renewable, Renewer, Round, page_number,
 };
 use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 
 /// Maximum number of keys in one command. That many fill a log entry, which other drones must wait behind.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are identified by position, so every method must get the same `keys`.
 #[derive(Debug, Clone)]
-pub struct RenewalPlan<Owner = i32> {
+pub struct RenewalPlan<Owner = DroneId> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
@@ -49,13 +50,17 @@ struct NamedPage {
 
 impl RenewalPlan {
     /// Plans to renew every key individually, for a drone that sends one request per key.
-    pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
+    pub fn by_name(drone_id: DroneId, keys: &[&RenewKey]) -> Self {
         let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
         plan.name(keys, (0..keys.len()).collect());
         plan
     }
 
-    pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
+    pub fn new<R: ReadState>(
+        view: &View<R>,
+        drone_id: DroneId,
+        keys: &[&RenewKey],
+    ) -> Result<Self, StateError> {
         Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
     }
 

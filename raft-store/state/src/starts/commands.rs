@@ -7,7 +7,7 @@ use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
 use holdfast_tables::old_levels::{
     FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TENANTS, FORMAT_LEVEL_VERSIONS,
 };
-use holdfast_types::KeyConfig;
+use holdfast_types::{DroneId, KeyConfig};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acquire {
@@ -30,7 +30,7 @@ pub struct Start {
     pub by: Starter,
     pub backend_id: String,
     pub secret_token: String,
-    pub candidates: Vec<i32>,
+    pub candidates: Vec<DroneId>,
     pub memory_bytes: u64,
     /// The template version on trial that `candidates` were chosen for. If the key may no longer try it, the
     /// current version starts instead.

@@ -8,10 +8,10 @@ use crate::backends::{
 };
 use crate::entry::Context;
 use holdfast_tables::StateError;
-use holdfast_types::DroneCondition;
+use holdfast_types::{DroneCondition, DroneId};
 
 pub(crate) struct Chosen {
-    pub(crate) drone_id: i32,
+    pub(crate) drone_id: DroneId,
     pub(crate) drone: DroneRecord,
     pub(crate) heartbeat: HeartbeatRecord,
 }
@@ -62,7 +62,7 @@ pub(crate) fn record_start_success(cx: &mut Context, backend: &BackendRecord) ->
 
 pub(crate) fn record_condition(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     session: &str,
     condition: &DroneCondition,
 ) -> Result<(), StateError> {

@@ -6,7 +6,7 @@ use crate::templates::{KeyVersionReads, VersionReads, was_failing};
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, View};
 use holdfast_types::files::{SaveFormat, Usage};
-use holdfast_types::{KeyConfig, StartCause};
+use holdfast_types::{DroneId, KeyConfig, StartCause};
 
 /// After this many failed starts in a row, a key stops avoiding drones that report a problem, since that
 /// problem may not affect it.
@@ -35,7 +35,7 @@ pub struct FilesNeed {
     /// The store that the drone must use. `None` if any store will do.
     pub store: Option<String>,
     /// The id of the drone that had the files last.
-    pub home: Option<i32>,
+    pub home: Option<DroneId>,
     pub is_only_at_home: bool,
     /// The save format that the drone must support.
     pub format: SaveFormat,
@@ -129,7 +129,7 @@ impl Need {
     }
 
     /// Ranks a drone. Returns `None` if memory, isolation, the code or the key's files rule it out.
-    pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
+    pub fn rank(&self, drone_id: DroneId, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
         if self.needs_isolation && !drone.isolates_backends() {
             return None;
         }
@@ -172,8 +172,8 @@ impl Need {
     }
 }
 
-fn with_latest(drones: Option<&Vec<i32>>, latest: i32) -> Vec<i32> {
-    let mut drones: Vec<i32> = drones.into_iter().flatten().copied().filter(|id| *id != latest).collect();
+fn with_latest(drones: Option<&Vec<DroneId>>, latest: DroneId) -> Vec<DroneId> {
+    let mut drones: Vec<DroneId> = drones.into_iter().flatten().copied().filter(|id| *id != latest).collect();
     drones.push(latest);
     drones.split_off(drones.len().saturating_sub(FAILED_ON_MAX))
 }

@@ -11,7 +11,7 @@ use crate::key_settings::SettingsReads;
 use crate::templates::{TemplateReads, Trial, VersionReads, put_trial};
 use holdfast_tables::StateError;
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
-use holdfast_types::StartCause;
+use holdfast_types::{DroneId, StartCause};
 
 /// Extra idle time for a trial's backend: the trial passes only after a heartbeat and the leader's check.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
@@ -106,7 +106,7 @@ pub(crate) fn start_template(
 
 /// Returns the candidate drones. Below format level 3, placement ignores failed starts, so this omits the
 /// drone on which the key has just failed, if there is another.
-fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
+fn candidate_drones(cx: &Context, Start { key, candidates, .. }: &Start) -> Result<Vec<DroneId>, StateError> {
     let mut candidates = candidates.clone();
     if cx.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {
         let keep = cx.view().key_rules(key.as_name())?.keep;

@@ -12,7 +12,7 @@ use holdfast_state::log::Command;
 use holdfast_state::templates::{TemplateReads, VersionReads};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_types::{
-    BackendState, BackendStatus, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
+    BackendState, BackendStatus, DroneCondition, DroneId, KeyConfig, TerminationKind, TerminationReason,
 };
 
 /// Of two drones that are alike, `apply` chooses the first.
@@ -60,7 +60,7 @@ impl Fleet {
     }
 
     pub fn drone(&self, id: i32) -> DroneRecord {
-        self.replica.view().drone(id).unwrap().unwrap()
+        self.replica.view().drone(DroneId(id)).unwrap().unwrap()
     }
 
     pub fn backend(&self, id: &str) -> BackendRecord {
@@ -68,13 +68,13 @@ impl Fleet {
     }
 
     pub fn drone_of(&self, id: &str) -> i32 {
-        self.backend(id).drone.id
+        self.backend(id).drone.id.0
     }
 
     fn beat(&mut self, id: i32) {
         let item = heartbeat(id, &self.drone(id).session.id, i64::try_from(self.now_ms).unwrap());
         self.apply(Command::Heartbeats(vec![item]));
-        let backends = self.replica.view().drone_backends(id, None, usize::MAX).unwrap();
+        let backends = self.replica.view().drone_backends(DroneId(id), None, usize::MAX).unwrap();
         for (backend_id, token) in backends {
             self.apply(renew(id, &backend_id, Some(token)));
         }
@@ -92,7 +92,10 @@ impl Fleet {
 
     pub fn set_condition(&mut self, drone_id: i32, condition: DroneCondition) {
         let session = self.drone(drone_id).session.id;
-        assert_eq!(self.apply(Command::DroneCondition { drone_id, session, condition }), Outcome::Done);
+        assert_eq!(
+            self.apply(Command::DroneCondition { drone_id: DroneId(drone_id), session, condition }),
+            Outcome::Done
+        );
     }
 
     /// A name that no key or backend has yet.
@@ -186,10 +189,10 @@ impl Fleet {
     /// Its drone is silent until its key has expired and was freed, and then comes back.
     pub fn lose(&mut self, id: &str) {
         let BackendRecord { key: KeyConfig { namespace, name, .. }, drone, .. } = self.backend(id);
-        self.silent = Some(drone.id);
+        self.silent = Some(drone.id.0);
         self.advance(2 * LEASE.expiry_ms);
         assert_eq!(self.apply(Command::RevokeKey { namespace, name }), Outcome::Updated(true));
         self.silent = None;
-        self.beat(drone.id);
+        self.beat(drone.id.0);
     }
 }

@@ -30,7 +30,8 @@ use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
 use holdfast_types::{
-    BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
+    BackendState, BackendStatus, DroneId, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
+    TerminationReason,
 };
 use holdfast_types::{KeyName, ListedBackend};
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,7 +154,7 @@ pub fn spawn(backend_id: &str, candidates: &[i32]) -> Spawn {
         cluster: "c".to_owned(),
         pool: String::new(),
         labels: Labels::new(),
-        candidates: candidates.to_vec(),
+        candidates: candidates.iter().copied().map(DroneId).collect(),
         launch: Launch::default(),
         lifetime_limit_seconds: None,
         max_idle_seconds: None,
@@ -234,7 +235,12 @@ pub fn register_from(
 }
 
 pub fn heartbeat(drone_id: i32, session: &str, local_time_ms: i64) -> HeartbeatItem {
-    HeartbeatItem { drone_id, session: session.to_owned(), local_time_ms, clock_error_ppm: None }
+    HeartbeatItem {
+        drone_id: DroneId(drone_id),
+        session: session.to_owned(),
+        local_time_ms,
+        clock_error_ppm: None,
+    }
 }
 
 pub fn report(
@@ -245,7 +251,7 @@ pub fn report(
     token: Option<u64>,
 ) -> Command {
     from_drone(FromDrone::ReportStates(ReportStates {
-        drone_id,
+        drone_id: DroneId(drone_id),
         session: session.to_owned(),
         reports: vec![StateReport { backend_id: backend_id.to_owned(), state, token }],
     }))
@@ -253,7 +259,7 @@ pub fn report(
 
 pub fn renew(drone_id: i32, backend_id: &str, token: Option<u64>) -> Command {
     let keys = vec![RenewKey { id: backend_id.to_owned(), token }];
-    from_drone(FromDrone::Renew(Renew { drone_id, keys }))
+    from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
 }
 
 /// An entry with one command of one drone.
@@ -263,8 +269,8 @@ pub fn from_drone(command: FromDrone) -> Command {
 
 /// A complete list of a drone's session, as the controller that has it compares it with the state.
 pub fn list(view: &View<&MemState>, drone_id: i32, backends: &[ListedBackend]) -> Differences {
-    let drone = view.drone(drone_id).unwrap().unwrap();
-    let mut listing = Listing::begin(view, drone_id, &drone).unwrap();
+    let drone = view.drone(DroneId(drone_id)).unwrap().unwrap();
+    let mut listing = Listing::begin(view, DroneId(drone_id), &drone).unwrap();
     listing.page(view, backends).unwrap();
     listing.finish()
 }
@@ -385,7 +391,7 @@ pub fn tables_agree(state: &MemState) {
     assert_eq!(progress.keys_held, table(Table::Keys).len() as u64);
 
     // Live backends hold their keys and are counted by their drones; the others are indexed to be swept.
-    let mut live: BTreeMap<i32, u64> = BTreeMap::new();
+    let mut live: BTreeMap<DroneId, u64> = BTreeMap::new();
     let mut of_drones = BTreeMap::new();
     let mut terminated = BTreeSet::new();
     let mut supplied = BTreeSet::new();
@@ -469,7 +475,7 @@ pub fn tables_agree(state: &MemState) {
             assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");
         }
         assert_eq!(View(state).drone_by_name(&drone.cluster, &drone.name).unwrap().unwrap().0, id);
-        assert!(id <= progress.last_drone_id);
+        assert!(id <= DroneId(progress.last_drone_id));
         let indexed_at_ms = drone.heard_indexed_at_ms.unwrap();
         assert!(
             drone.heard_at_ms() < indexed_at_ms + HEARD_REINDEX_MS,

@@ -16,7 +16,7 @@ use holdfast_tables::old_levels::{FORMAT_LEVEL_KEY_VERSIONS, FORMAT_LEVEL_VERSIO
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
 use holdfast_types::network::Egress;
 use holdfast_types::run_options::RunOptions;
-use holdfast_types::{BackendStatus, KeyConfig};
+use holdfast_types::{BackendStatus, DroneId, KeyConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const CONNECT: Starter = Starter::Connect { is_generated: false };
@@ -36,7 +36,7 @@ pub fn start(key: KeyConfig, template: &str, by: Starter, backend_id: &str, cand
         by,
         backend_id: backend_id.to_owned(),
         secret_token: "secret".to_owned(),
-        candidates: candidates.to_vec(),
+        candidates: candidates.iter().copied().map(DroneId).collect(),
         memory_bytes: 0,
         trial_version: None,
     }))

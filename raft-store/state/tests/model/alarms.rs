@@ -20,7 +20,7 @@ use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, SaveKind, Verdict};
-use holdfast_types::{StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, StartCause, TerminationKind, TerminationReason};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
@@ -338,7 +338,7 @@ impl World {
     }
 
     fn change_files(&mut self, name: Name, drone_id: i32, change: FilesChange) {
-        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (drone_id, data_id));
+        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (DroneId(drone_id), data_id));
         let command = files::command(STORE, 1, FilesAction::Change { key: key(name, ""), drone, change });
         let outcome = self.fleet.apply(command);
         assert!(matches!(outcome, Outcome::Files(Verdict::Done, _)), "{outcome:?}");
@@ -368,7 +368,7 @@ impl World {
                 let kind = if is_running { SaveKind::Running } else { SaveKind::End };
                 let save =
                     Save { id: SaveId::next(generation, parent, 0), kind, as_of_ms: 0, bytes: 0, files: 0 };
-                self.change_files(key, drone_id, FilesChange::Commit { parent, save });
+                self.change_files(key, drone_id.0, FilesChange::Commit { parent, save });
                 let is_asked = event == FilesEvent::RequestedSave;
                 if is_asked {
                     self.fleet.apply(settle(key, Some(asked_index)));
@@ -387,12 +387,12 @@ impl World {
                 self.lose_unsaved(key);
                 self.change_files(
                     key,
-                    drone_id,
+                    drone_id.0,
                     FilesChange::Rebooted { generation, head: record.head_id() },
                 );
             }
             FilesEvent::Silence => {
-                self.fleet.silent = Some(drone_id);
+                self.fleet.silent = Some(drone_id.0);
                 self.fleet.advance(LEASE.expiry_ms);
                 self.lose_unsaved(key);
                 self.fleet.apply(settle(key, None));

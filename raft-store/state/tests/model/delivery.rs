@@ -11,7 +11,7 @@ use holdfast_state::entry::{Outcome, Refusal, ReportOutcome};
 use holdfast_state::log::Command;
 use holdfast_tables::Table;
 use holdfast_tables::codec::decode;
-use holdfast_types::{BackendStatus, TerminationKind};
+use holdfast_types::{BackendStatus, DroneId, TerminationKind};
 
 impl Sim {
     fn session_name(&self, drone: usize, session: u64) -> String {
@@ -33,7 +33,11 @@ impl Sim {
                 let drone_id = self.drones[drone].id;
                 let session = self.session_name(drone, session);
                 let action_ids = vec![action_id];
-                self.propose(from_drone(FromDrone::AckActions { drone_id, session, action_ids }));
+                self.propose(from_drone(FromDrone::AckActions {
+                    drone_id: DroneId(drone_id),
+                    session,
+                    action_ids,
+                }));
             }
             Message::Register { drone, session, incarnation, data_id, address, own_leases, digest } => {
                 let name = self.drones[drone].name.clone();
@@ -58,7 +62,7 @@ impl Sim {
                 });
                 self.stats.refused_as_lost += u64::from(outcome == Outcome::Refused(Refusal::DeclaredLost));
                 self.stats.sent_again += u64::from(pending > 0 && self.spawns_sent_to(drone) > 0);
-                let record = self.replica.view().drone(self.drones[drone].id).unwrap();
+                let record = self.replica.view().drone(DroneId(self.drones[drone].id)).unwrap();
                 if record
                     .is_some_and(|it| it.session.id == session_name && it.session.is_listed && !it.is_plane())
                 {
@@ -72,7 +76,7 @@ impl Sim {
                 let view = self.replica.view();
                 let id = self.drones[drone].id;
                 let name = self.session_name(drone, session);
-                if view.drone(id).unwrap().is_some_and(|record| record.session.id == name) {
+                if view.drone(DroneId(id)).unwrap().is_some_and(|record| record.session.id == name) {
                     let differences = list(&view, id, &backends);
                     self.network.push(Message::Listed { drone, session, differences });
                 }
@@ -113,13 +117,14 @@ impl Sim {
     ) -> Result<(), String> {
         let drone_id = self.drones[drone].id;
         let indexed_at_ms = |sim: &Self| {
-            let row_key = Renewer::Drone(drone_id).page(&keys.first()?.id);
+            let row_key = Renewer::Drone(DroneId(drone_id)).page(&keys.first()?.id);
             let (_, bytes) =
                 sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == row_key)?;
             decode::<LeasePage>(bytes).unwrap().indexed_at_ms
         };
         let before_ms = indexed_at_ms(self);
-        let outcome = self.propose(from_drone(FromDrone::Renew(Renew { drone_id, keys: keys.clone() })));
+        let outcome = self
+            .propose(from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys: keys.clone() })));
         // `tables_agree` checks that no page is indexed too late.
         self.stats.pages_filed_earlier += u64::from(indexed_at_ms(self) < before_ms);
         let Outcome::Renewed(outcomes) = outcome else { return Err(format!("renewal: {outcome:?}")) };
@@ -159,8 +164,8 @@ impl Sim {
     fn spawns_sent_to(&self, drone: usize) -> usize {
         let view = self.replica.view();
         let id = self.drones[drone].id;
-        let Some(record) = view.drone(id).unwrap() else { return 0 };
-        let due = view.due_actions(id, &record.session.id, None, self.now_ms(), 100).unwrap();
+        let Some(record) = view.drone(DroneId(id)).unwrap() else { return 0 };
+        let due = view.due_actions(DroneId(id), &record.session.id, None, self.now_ms(), 100).unwrap();
         due.iter().filter(|due| matches!(due.record.action, PendingAction::Spawn { .. })).count()
     }
 
@@ -184,7 +189,7 @@ impl Sim {
         }
         let held = self.model.iter().find(|(_, held)| held.backend_id == backend_id);
         let (Some((&at, held)), Some(before), true) = (held, before, ended) else { return };
-        let data_id = self.replica.view().drone(id).unwrap().and_then(|drone| drone.data_id);
+        let data_id = self.replica.view().drone(DroneId(id)).unwrap().and_then(|drone| drone.data_id);
         if before.drone.data_id != data_id {
             self.stats.foreign_ends += 1;
         } else if before.drone.spawn_repeated {
@@ -222,7 +227,7 @@ impl Sim {
     }
 
     fn is_listed(&self, id: i32) -> bool {
-        self.replica.view().drone(id).unwrap().is_some_and(|drone| drone.session.is_listed)
+        self.replica.view().drone(DroneId(id)).unwrap().is_some_and(|drone| drone.session.is_listed)
     }
 
     fn receive(&mut self, drone: usize, session: u64, due: &DueAction) -> Result<(), String> {

@@ -2,8 +2,8 @@
 //! own clock, even when the drone's process is dead. A Plane drone may start a backend again that has ended.
 
 use holdfast_state::drones::HeartbeatItem;
-use holdfast_types::ListedBackend;
 use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind};
+use holdfast_types::{DroneId, ListedBackend};
 use std::collections::BTreeMap;
 
 /// Something that a drone once received.
@@ -94,7 +94,7 @@ impl SimDrone {
 
     pub fn heartbeat(&self, real_ms: u64) -> HeartbeatItem {
         HeartbeatItem {
-            drone_id: self.id,
+            drone_id: DroneId(self.id),
             session: self.session_name(),
             local_time_ms: self.local_ms(real_ms),
             clock_error_ppm: None,

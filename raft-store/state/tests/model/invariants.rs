@@ -5,6 +5,7 @@ use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 
 /// All of them.
@@ -23,7 +24,7 @@ pub fn all(sim: &mut Sim) -> Result<(), String> {
 /// A spawn with `egress` is due only at a drone that isolates its backends.
 fn egress_is_enforced(sim: &mut Sim) -> Result<(), String> {
     let view = sim.replica.view();
-    for (id, drone) in view.drones(0, usize::MAX).unwrap() {
+    for (id, drone) in view.drones(DroneId(0), usize::MAX).unwrap() {
         for due in view.due_actions(id, &drone.session.id, None, sim.now_ms(), usize::MAX).unwrap() {
             if matches!(&due.record.action, PendingAction::Spawn { launch, .. } if launch.options().egress.is_some())
             {
@@ -40,7 +41,7 @@ fn egress_is_enforced(sim: &mut Sim) -> Result<(), String> {
 /// No incarnation that was declared lost has a session.
 fn lost_drones_stay_away(sim: &Sim) -> Result<(), String> {
     let view = sim.replica.view();
-    for (id, drone) in view.drones(0, usize::MAX).unwrap() {
+    for (id, drone) in view.drones(DroneId(0), usize::MAX).unwrap() {
         let lost = view.lost_drone(&drone.cluster, &drone.name).unwrap().unwrap_or_default();
         if lost.names(&drone.incarnation) && !drone.session.id.is_empty() {
             return Err(format!("drone {id} was declared lost and is back: {drone:?}"));
@@ -108,7 +109,8 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
         let model = &sim.model[&key];
         let drone = &sim.drones[model.drone];
         let same = record.token == model.token
-            && record.holder == KeyHolder::Backend { id: model.backend_id.clone(), drone_id: drone.id }
+            && record.holder
+                == KeyHolder::Backend { id: model.backend_id.clone(), drone_id: DroneId(drone.id) }
             && record.tag == model.tag
             && record.expires_at_ms == model.expires_at_ms
             && record.allow_renew == model.allow_renew;
@@ -117,7 +119,7 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
         }
         // Adopted: a process of an earlier incarnation continues under its key.
         let backend = sim.replica.view().backend(&model.backend_id).unwrap().unwrap();
-        let registered = sim.replica.view().drone(drone.id).unwrap().unwrap();
+        let registered = sim.replica.view().drone(DroneId(drone.id)).unwrap().unwrap();
         if !drone.planes
             && backend.token < registered.session.registered_index
             && registered.incarnation == drone.incarnation_name()

@@ -12,7 +12,7 @@ use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::ClusterClock;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_types::{BackendStatus, DroneId, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nearly as tight as the rule of the timeline allows: (52 s / 0.95 + 2 s) · 1.05 = 59.6 s ≤ 60 s.
@@ -198,7 +198,7 @@ impl Sim {
             machine.alive = false;
             machine.backends.values_mut().for_each(|backend| backend.running = false);
         }
-        let Some(record) = self.replica.view().drone(id).unwrap() else { return };
+        let Some(record) = self.replica.view().drone(DroneId(id)).unwrap() else { return };
         let (cluster, name) = (record.cluster, record.name);
         self.propose(Command::DeclareDroneLost {
             cluster: cluster.clone(),
@@ -584,12 +584,15 @@ impl Sim {
     fn read_actions(&mut self, drone: usize) {
         let it = &self.drones[drone];
         let view = self.replica.view();
-        let current = view.drone(it.id).unwrap().is_some_and(|record| record.session.id == it.session_name());
+        let current =
+            view.drone(DroneId(it.id)).unwrap().is_some_and(|record| record.session.id == it.session_name());
         if !it.alive || !current {
             return;
         }
         let session = it.session;
-        for action in view.due_actions(it.id, &it.session_name(), None, self.leader_now_ms(), 100).unwrap() {
+        for action in
+            view.due_actions(DroneId(it.id), &it.session_name(), None, self.leader_now_ms(), 100).unwrap()
+        {
             // A session sends each spawn to a Plane drone once.
             let is_spawn = matches!(action.record.action, PendingAction::Spawn { .. });
             if it.planes && is_spawn && !self.sent_once.insert((session, action.index)) {

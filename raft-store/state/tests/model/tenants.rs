@@ -11,7 +11,7 @@ use holdfast_state::entry::{Outcome, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_state::log::{Applied, Command, Proposal, SweepReads};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, ReadState, Row, StateError, Table, View};
-use holdfast_types::{BackendStatus, KeyConfig};
+use holdfast_types::{BackendStatus, DroneId, KeyConfig};
 use proptest::prelude::*;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,7 +28,8 @@ struct World {
 impl World {
     fn at_level(level: u32) -> Self {
         let mut world = Self { replica: Replica::default(), is_raised: level == FORMAT_LEVEL_MAX };
-        let listed = Listed { drone_id: 1, session: "s1".to_owned(), last: true, ..Listed::default() };
+        let listed =
+            Listed { drone_id: DroneId(1), session: "s1".to_owned(), last: true, ..Listed::default() };
         for command in [
             with_level(form(LEASE, 0), level),
             register_from("d1", "i1", "s1", true, Some("m1"), ""),

@@ -9,7 +9,7 @@ use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_state::templates::{TemplateReads, VersionReads};
-use holdfast_types::DroneCondition;
+use holdfast_types::{DroneCondition, DroneId};
 use proptest::prelude::*;
 
 const NAME: &str = "t";
@@ -67,13 +67,13 @@ impl Sim {
                     memory_bytes: Some(250),
                     limits_memory,
                     isolates_backends: view
-                        .drone(self.drones[drone].id)
+                        .drone(DroneId(self.drones[drone].id))
                         .unwrap()
                         .is_some_and(|it| it.isolates_backends()),
                     ..DroneCondition::default()
                 };
                 let (drone_id, session) = (self.drones[drone].id, self.drones[drone].session_name());
-                (Command::DroneCondition { drone_id, session, condition }, Outcome::Done)
+                (Command::DroneCondition { drone_id: DroneId(drone_id), session, condition }, Outcome::Done)
             }
         };
         expect(&self.propose(command), &expected)

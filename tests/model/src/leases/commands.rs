@@ -9,7 +9,8 @@ use holdfast_state::starts::Acquire;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, View};
 use holdfast_types::{
-    BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
+    BackendState, BackendStatus, BackendsDigest, DroneId, KeyConfig, Labels, LeaseConfig, ListedBackend,
+    Offer,
 };
 
 use super::state::{BACKENDS, BackendNumber, Drone, Session};
@@ -23,8 +24,8 @@ const CLUSTER: &str = "c";
 pub(crate) const EXECUTABLE: &str = r#"{"command":["x"]}"#;
 
 /// The number that the state machine gives a drone: they register in order.
-pub(crate) fn drone_id(drone: Drone) -> i32 {
-    i32::from(drone) + 1
+pub(crate) fn drone_id(drone: Drone) -> DroneId {
+    DroneId(i32::from(drone) + 1)
 }
 
 pub(crate) fn backend_id(backend: BackendNumber) -> String {

@@ -30,7 +30,9 @@ use holdfast_tables::codec::{decode, encode};
 use holdfast_tables::{
     MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{BackendState, BackendStatus, KeyName, LeaseConfig, ListedBackend, TerminationReason};
+use holdfast_types::{
+    BackendState, BackendStatus, DroneId, KeyName, LeaseConfig, ListedBackend, TerminationReason,
+};
 
 use super::commands::{self, backend_id, drone_id};
 use super::config::{Limits, Variant};
@@ -366,7 +368,7 @@ impl Machine {
                     }
                     page.indexed_at_ms = page.indexed_at_ms.map(|_| NOW_MS);
                     let drone_id = key.first_chunk().map_or(0, |drone| i32::from_be_bytes(*drone));
-                    let rounds = sound(View(rows).rounds(drone_id));
+                    let rounds = sound(View(rows).rounds(DroneId(drone_id)));
                     for lease in &mut page.leases {
                         lease.token = rank(lease.token);
                         lease.expires_at_ms = shifted(rounds.expiry_of(lease)).max(NOW_MS);
@@ -425,7 +427,7 @@ impl Machine {
                         *local_time_ms = 0;
                     }
                     let backend = sound(View(rows).backend(&record.backend_id));
-                    key = row_keys::action(backend.map_or(0, |backend| backend.drone.id), *token, 0);
+                    key = row_keys::action(backend.map_or(DroneId(0), |backend| backend.drone.id), *token, 0);
                     encode(&record)
                 }
                 _ => continue,
@@ -440,7 +442,7 @@ impl Machine {
     /// What the drones' clocks showed moves into the past.
     fn advance_clocks(&self, rows: &mut MemState, advance_ms: [i32; DRONES]) {
         let passed = |drone_id: i32| {
-            let drone = (0..DRONES as Drone).find(|drone| commands::drone_id(*drone) == drone_id);
+            let drone = (0..DRONES as Drone).find(|drone| commands::drone_id(*drone) == DroneId(drone_id));
             drone.map_or(0, |drone| i64::from(advance_ms[usize::from(drone)]))
         };
         // Older than any lease, in whose time nothing is done any more.
@@ -449,7 +451,7 @@ impl Machine {
             let mut record: DroneRecord = sound(decode(value));
             if let Some(heartbeat) = &mut record.heartbeat {
                 let moved_ms =
-                    heartbeat.local_time_ms - passed(row_keys::split_drone(key).unwrap_or_default());
+                    heartbeat.local_time_ms - passed(row_keys::split_drone(key).unwrap_or_default().0);
                 heartbeat.local_time_ms = moved_ms.max(oldest_ms);
             }
             Some(encode(&record))
@@ -596,7 +598,7 @@ fn rewrite(rows: &mut MemState, table: Table, change: impl Fn(&[u8], &[u8]) -> O
 /// Forgets the heartbeats of the drones for which no spawn is stored.
 fn forget_heartbeats(rows: &mut MemState) {
     let spawns = rows.rows().filter(|((table, _), _)| *table == Table::Actions);
-    let awaited: BTreeSet<i32> =
+    let awaited: BTreeSet<DroneId> =
         spawns.filter_map(|((_, key), _)| row_keys::split_drone(key.get(..4)?)).collect();
     rewrite(rows, Table::Drones, |key, value| {
         let mut record: DroneRecord = sound(decode(value));

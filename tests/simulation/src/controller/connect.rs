@@ -14,8 +14,8 @@ use holdfast_state::backends::{BackendReads, DroneReads, Spawn, Workload};
 use holdfast_state::entry::{Holder, Outcome, Refusal, catch_refusal};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, StartFilesReads, Wanted};
-use holdfast_types::KeyName;
 use holdfast_types::files::FilesConfig;
+use holdfast_types::{DroneId, KeyName};
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ async fn look(
 }
 
 /// Unlike production it also picks drones that have just fallen silent, which searches better for broken safety.
-fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<i32> {
+fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<DroneId> {
     let drones = controller.state.read(|view| DroneList::read(view, now_ms).expect("the state can be read"));
     let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
     let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
@@ -224,7 +224,7 @@ fn done(holder: Holder, spawned: bool, now_ms: u64) -> ConnectState {
     }
 }
 
-fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
+fn command(request: &Connect, backend_id: String, candidates: Vec<DroneId>) -> Command {
     let (program, memory_bytes) = request.workload();
     Command::Acquire(Box::new(Acquire {
         key: request.key_config(),

@@ -19,6 +19,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::{StartDecision, StartReads, Starter};
 use holdfast_state::templates::TemplateReads;
 use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,7 +86,7 @@ pub async fn start_if_free(
             return Ok::<_, StateError>(None);
         };
         let drones = DroneList::read(view, now_ms)?;
-        let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+        let presence = DronePresence { now_ms, has_closed: |_: DroneId| false };
         let placer = Placer { view, drones: &drones, presence: &presence, own_term: None, may_wait: true };
         placer.place(&key, template, &record, &mut Dice::new(random())).map(Some)
     });

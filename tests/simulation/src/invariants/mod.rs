@@ -47,6 +47,7 @@ use holdfast_state::entry::{Outcome, Wakeup};
 use holdfast_state::log::{Command, Proposal};
 use holdfast_state::starts::Starter;
 use holdfast_tables::{MemState, View};
+use holdfast_types::DroneId;
 use keys::KeyEvent;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -154,7 +155,7 @@ impl Invariants {
     }
 
     /// A controller has chosen the drones that it proposes for a key.
-    pub fn drones_chosen(&mut self, choice: &Choice<'_>, candidates: &[i32]) {
+    pub fn drones_chosen(&mut self, choice: &Choice<'_>, candidates: &[DroneId]) {
         self.check("starts_are_placed", choice.avoids_wrong_clocks(candidates));
         if let Some(failed) = choice.failed_drone().filter(|failed| candidates.contains(failed)) {
             self.check("starts_are_placed", choice.goes_back(failed, |_| true));

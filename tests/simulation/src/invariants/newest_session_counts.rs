@@ -5,12 +5,13 @@ use super::Committed;
 use holdfast_state::drones::FromDrone;
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct NewestSessionCounts {
     /// By the drone's id.
-    sessions: BTreeMap<i32, String>,
+    sessions: BTreeMap<DroneId, String>,
 }
 
 impl NewestSessionCounts {

@@ -11,6 +11,7 @@ use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{MemState, Table, View};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 
 /// More drones than any run has.
@@ -28,13 +29,13 @@ pub struct Choice<'a> {
 
 impl Choice<'_> {
     /// The drone of the key's last backend, if that neither became ready nor finished its job.
-    pub(super) fn failed_drone(&self) -> Option<i32> {
+    pub(super) fn failed_drone(&self) -> Option<DroneId> {
         let (_, last) = View(self.rows).last_backend(self.key).expect("the state can be read")?;
         (!last.start_succeeded()).then_some(last.drone.id)
     }
 
     /// The drones that are eligible and present, report no problem, and cannot be full.
-    fn sound_drones(&self) -> Vec<i32> {
+    fn sound_drones(&self) -> Vec<DroneId> {
         let Some(demand) = View(self.rows).demand().expect("the state can be read") else {
             return Vec::new();
         };
@@ -60,7 +61,7 @@ impl Choice<'_> {
     }
 
     /// Checks that each candidate with a wrong clock is at a controller that measures most of its drones so.
-    pub(super) fn avoids_wrong_clocks(&self, candidates: &[i32]) -> Check {
+    pub(super) fn avoids_wrong_clocks(&self, candidates: &[DroneId]) -> Check {
         let Some(demand) = View(self.rows).demand().expect("the state can be read") else { return Ok(()) };
         let mut measured = drones(self.rows);
         measured.retain(|(_, drone)| {
@@ -80,7 +81,7 @@ impl Choice<'_> {
     }
 
     /// The key goes back to the drone `failed`. `could_choose` tells which others were on offer.
-    pub(super) fn goes_back(&self, failed: i32, could_choose: impl Fn(i32) -> bool) -> Check {
+    pub(super) fn goes_back(&self, failed: DroneId, could_choose: impl Fn(DroneId) -> bool) -> Check {
         let view = View(self.rows);
         let files = view.files(self.key).expect("the state can be read").unwrap_or_default();
         let data_id = view.drone(failed).expect("the state can be read").and_then(|drone| drone.data_id);
@@ -103,8 +104,8 @@ pub fn has_wrong_clock(drone: &DroneRecord) -> bool {
     drone.heartbeat.and_then(|heartbeat| heartbeat.clock_error_ppm).is_some_and(|ppm| ppm != 0)
 }
 
-fn drones(rows: &MemState) -> Vec<(i32, DroneRecord)> {
-    View(rows).drones(0, DRONES_MAX).expect("the state can be read")
+fn drones(rows: &MemState) -> Vec<(DroneId, DroneRecord)> {
+    View(rows).drones(DroneId(0), DRONES_MAX).expect("the state can be read")
 }
 
 /// The backends that have not terminated.
@@ -148,7 +149,7 @@ pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> C
 }
 
 pub(super) fn memory_adds_up(rows: &MemState) -> Check {
-    let mut sums = BTreeMap::<i32, u64>::new();
+    let mut sums = BTreeMap::<DroneId, u64>::new();
     for backend in live_backends(rows) {
         *sums.entry(backend.drone.id).or_default() += backend.start.map_or(0, |start| start.memory_bytes);
     }

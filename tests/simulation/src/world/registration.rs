@@ -12,6 +12,7 @@ use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::RegisterDrone;
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
+use holdfast_types::DroneId;
 use openraft::async_runtime::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub struct Handshake {
 
 enum Registered {
     /// The drone's number.
-    As(i32),
+    As(DroneId),
     NameTaken,
     Failed,
 }

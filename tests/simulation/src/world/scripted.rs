@@ -7,6 +7,7 @@ use super::{MS, SECOND, World};
 use crate::options::Options;
 use crate::raft::Owner;
 use crate::runtime;
+use holdfast_types::DroneId;
 
 /// How long the cluster may be without a leader, in percent of the election timeout. A member takes part in elections 180 % after
 /// its start, or after its leader's last pulse. On the fastest clock a lease lasts 381 %.
@@ -56,7 +57,7 @@ pub fn a_session_ends_in_order() {
     let mut world = World::new(Options::new(0));
     let answered_ns = world.now_ns() + 900 * MS;
     let owner = Owner { host: 0, start: 0, member: 1 };
-    let session = Session::new("se-0".to_owned(), owner, (0, 0), 1, (0, answered_ns));
+    let session = Session::new("se-0".to_owned(), owner, (0, 0), DroneId(1), (0, answered_ns));
     let number = world.number();
     world.sessions.insert(number, session);
     let until_answered = |world: &World| world.events.range(..=(answered_ns, u64::MAX)).count();

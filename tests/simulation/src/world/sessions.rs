@@ -13,6 +13,7 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{ActionReads, DroneReads};
 use holdfast_state::drones::{FromDrone, HeartbeatItem, Listed, Listing, ReportStates};
 use holdfast_state::entry::{Outcome, Wakeup};
+use holdfast_types::DroneId;
 use std::collections::{BTreeSet, VecDeque};
 
 /// How often a session looks at itself and at actions that are not acknowledged.
@@ -34,7 +35,7 @@ pub struct Session {
     pub machine: usize,
     /// Number of the drone's process.
     pub drone_start: u64,
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     actions: Tracker,
     listing: Option<Listing>,
     pages: VecDeque<BackendsPage>,
@@ -55,7 +56,7 @@ impl Session {
         name: String,
         owner: Owner,
         (machine, drone_start): (usize, u64),
-        drone_id: i32,
+        drone_id: DroneId,
         (now_ns, to_drone_ns): (u64, u64),
     ) -> Self {
         Self {
@@ -350,7 +351,7 @@ impl World {
 
     /// Something has changed in the state of a controller.
     pub fn woken(&mut self, owner: Owner, wakeups: &[Wakeup]) {
-        let concerns = |drone: i32| {
+        let concerns = |drone: DroneId| {
             wakeups.iter().any(|wakeup| match wakeup {
                 Wakeup::Actions { drone_id } | Wakeup::Session { drone_id, .. } => *drone_id == drone,
                 Wakeup::Everything => true,
