@@ -5,7 +5,7 @@ use holdfast_state::backends::{
     BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord, Workload,
 };
 use holdfast_tables::ClusterRecord;
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 
 /// A cluster with the default lease.
 pub fn cluster() -> ClusterRecord {
@@ -72,7 +72,7 @@ pub fn backend() -> BackendRecord {
     BackendRecord {
         key: KeyConfig { name: "k".into(), ..KeyConfig::default() },
         drone: BackendDrone { id: DroneId(1), data_id: Some("m".into()), ..BackendDrone::default() },
-        token: 9,
+        token: FencingToken(9),
         ..BackendRecord::default()
     }
 }

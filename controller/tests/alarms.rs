@@ -79,7 +79,7 @@ impl AlarmController {
                 options.as_object_mut().unwrap().remove("proxy_secret");
                 options.as_object_mut().unwrap().remove("no_idle_limit");
                 options.as_object_mut().unwrap().remove("provenance");
-                return Spawned { id: id.to_owned(), token: held.token, options };
+                return Spawned { id: id.to_owned(), token: held.token.0, options };
             }
         }
     }

@@ -60,7 +60,7 @@ impl TemplateController {
     /// Id and fencing token of the backend that holds `k`.
     pub fn holder(&self) -> Option<(String, u64)> {
         let key = self.server.store.local().view.key(KeyName { namespace: "", name: "k" }).unwrap()?;
-        Some((key.backend_id()?.to_owned(), key.token))
+        Some((key.backend_id()?.to_owned(), key.token.0))
     }
 
     async fn report(&mut self, state: Value) -> String {

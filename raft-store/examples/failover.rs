@@ -7,7 +7,7 @@ use holdfast_keys::{Grant, Lock, LockToken};
 use holdfast_raft_store::{Answer, InitRequest, ProposeError, Store, StoreConfig, Waiting};
 use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::{Command, Proposal};
-use holdfast_types::KeyConfig;
+use holdfast_types::{FencingToken, KeyConfig};
 use std::error::Error;
 use std::time::Duration;
 use tokio::net::TcpSocket;
@@ -21,7 +21,7 @@ async fn propose(store: &Store, command: Command) -> Result<Answer, ProposeError
 }
 
 /// Acquires the key, and returns its fencing token: the log index of the acquisition.
-async fn acquire(store: &Store, holder: &str) -> Result<u64, Box<dyn Error>> {
+async fn acquire(store: &Store, holder: &str) -> Result<FencingToken, Box<dyn Error>> {
     let key = KeyConfig { namespace: "demo".into(), name: "room".into(), tag: String::new() };
     let lock = Lock { key, holder: holder.into(), expiry_ms: Some(TTL_MS) };
     let Grant { token, .. } = propose(store, Command::Lock(lock)).await?.outcome.reply()?;
@@ -29,7 +29,7 @@ async fn acquire(store: &Store, holder: &str) -> Result<u64, Box<dyn Error>> {
 }
 
 /// Renews the key, checks that it keeps its token, and returns when it expires in cluster time.
-async fn renew(store: &Store, token: u64) -> Result<u64, Box<dyn Error>> {
+async fn renew(store: &Store, token: FencingToken) -> Result<u64, Box<dyn Error>> {
     let held = LockToken { namespace: "demo".into(), name: "room".into(), token };
     let answer = propose(store, Command::RenewLock(held)).await?;
     let grant: Grant = answer.outcome.reply()?;

@@ -21,8 +21,8 @@ use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, 
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendStatus, DroneCondition, DroneId, FilesCondition, KeyConfig, KeyName,
-    SecretText,
+    AccessGrant, AccessRole, BackendStatus, DroneCondition, DroneId, FencingToken, FilesCondition, KeyConfig,
+    KeyName, SecretText,
 };
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -227,7 +227,7 @@ async fn a_restored_cluster_waits_one_expiry_and_continues_above_old_tokens() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     assert!(began.elapsed() >= Duration::from_millis(3_500), "{:?}", began.elapsed());
-    assert!(taken.token > later.token && taken.token > backup.index + INDEX_JUMP);
+    assert!(taken.token > later.token && taken.token > FencingToken(backup.index + INDEX_JUMP));
     // A backend's id is never used again, also after a restore.
     let again = propose(new.store(2), acquire("k0", "ba-k0", drone_id, 10)).await.outcome;
     assert_eq!(again, Outcome::Refused(Refusal::BackendIdUsed("ba-k0".into())));

@@ -7,7 +7,7 @@ use holdfast_raft_store::{Answer, MemberChange, ProposeError, Store, StoreConfig
 use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::{Holder, Outcome};
 use holdfast_state::log::{Command, Proposal};
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use std::time::Duration;
 
 async fn start(snapshot_every: u64) -> Cluster {
@@ -40,7 +40,7 @@ async fn replace(cluster: &mut Cluster, lost: u64) -> u64 {
 fn acquired(answer: Answer) -> Holder {
     match answer.outcome {
         Outcome::Acquired(holder) => {
-            assert_eq!(holder.token, answer.index, "the token is the log index of the acquisition");
+            assert_eq!(holder.token.index(), answer.index, "the token is the log index of the acquisition");
             holder
         }
         other => panic!("not acquired: {other:?}"),
@@ -51,7 +51,7 @@ fn acquired(answer: Answer) -> Holder {
 async fn every_member_takes_proposals_and_all_replicas_agree() {
     let mut cluster = start(10_000).await;
     let drone_id = drone(cluster.store(1), "s1").await;
-    let mut last_token = 0;
+    let mut last_token = FencingToken(0);
     for n in 0..90_u64 {
         let store = cluster.store(n % 3 + 1);
         let holder =

@@ -5,7 +5,7 @@ use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect;
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, wait_until};
 use holdfast_tests::power::clean_tmpfs_dir;
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,7 +35,7 @@ fn outcome(what: &str, dir: &Path, held: &BTreeMap<String, u64>) -> Result<(), S
             .view()
             .key(KeyName { namespace: "", name: key })
             .unwrap()
-            .is_some_and(|found| found.token == *token);
+            .is_some_and(|found| found.token == FencingToken(*token));
         assert!(
             in_state || in_log(),
             "{what}: {key} of token {token} is lost without a word: {:?}",

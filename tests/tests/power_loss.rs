@@ -17,7 +17,7 @@ use holdfast_tests::harness::{
 };
 use holdfast_tests::power::{Disk, Journal, Loss, Op, Shim, clean_tmpfs_dir};
 use holdfast_tests::sim_drone::{AutoDrone, Identity};
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -195,7 +195,7 @@ fn holds(replica: &Inspected, wanted: &Acknowledged) -> (bool, u64) {
     let in_log = replica.acquisition(wanted.token).unwrap().filter(|(_, key)| key.name == wanted.key);
     let in_state = || {
         let key = replica.view().key(KeyName { namespace: "", name: &wanted.key }).unwrap();
-        key.is_some_and(|key| key.token == wanted.token)
+        key.is_some_and(|key| key.token == FencingToken(wanted.token))
     };
     (in_log.is_some() || in_state(), in_log.map_or(0, |(term, _)| term))
 }

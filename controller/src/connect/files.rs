@@ -51,7 +51,7 @@ pub(super) async fn of_holder(
     let mut backend = view.backend(&holder.backend_id)?;
     // A follower may not have applied the entry yet. Wait for it only if the cluster uses files.
     if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
-        let applied = app.store.wait_applied(holder.token, APPLY_DEADLINE).await;
+        let applied = app.store.wait_applied(holder.token.index(), APPLY_DEADLINE).await;
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;
         backend = view.backend(&holder.backend_id)?;
     }

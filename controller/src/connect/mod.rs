@@ -416,7 +416,7 @@ impl Connect<'_> {
         let Self { app, plan, .. } = self;
         let cluster = app.cluster().await?;
         let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
-        let as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
+        let as_of = AsOf { index: as_of.index.max(holder.token.index()), ..as_of };
         let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
         holder.cluster = app.names.borrow().public_host(holder.cluster);
         let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
@@ -589,7 +589,7 @@ fn respond(
         status_url: format!("{advertise_url}/pub/b/{}/status", holder.backend_id),
         drone: Some(holder.drone),
         key: holder.key,
-        fencing_token: holder.token,
+        fencing_token: holder.token.0,
         address: match holder.state {
             BackendState::Ready { address } => Some(address),
             _ => None,

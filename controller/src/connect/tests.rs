@@ -8,6 +8,7 @@ use holdfast_api::limits::{
     WAIT_MS_MAX,
 };
 use holdfast_state::entry::Outcome;
+use holdfast_types::FencingToken;
 use serde_json::json;
 
 fn holder(tag: &str, state: BackendState) -> Holder {
@@ -17,7 +18,7 @@ fn holder(tag: &str, state: BackendState) -> Holder {
         backend_id: "ba-1".into(),
         cluster: "c.example".into(),
         drone: "dr-a".into(),
-        token: 17,
+        token: FencingToken(17),
         state,
         termination_asked: None,
         static_token: None,
@@ -177,7 +178,7 @@ fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
     };
     assert_eq!((payload.backend_id.as_str(), payload.user.as_deref()), ("ba-1", Some("ann")));
     assert_eq!((Some(payload.secret), payload.issued_index), (secret, 19));
-    let newer = Holder { token: 20, ..found.clone() };
+    let newer = Holder { token: FencingToken(20), ..found.clone() };
     let read = connection_token::read(&[1; 32], &issue(&plan, &newer).0);
     assert!(matches!(read, Some(connection_token::Token::Issued(payload)) if payload.issued_index == 20));
     assert_eq!(payload.expires_at_ms, 5 + 60 * 60 * 1000);

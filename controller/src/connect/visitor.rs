@@ -83,7 +83,7 @@ impl Visitor {
             issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
             // The backend may be newer than `index`, and a token older than its backend is not routed.
-            issued_index: index.max(holder.token),
+            issued_index: index.max(holder.token.index()),
         };
         let token = connection_token::issue(key, &payload).map_err(Failure::internal)?;
         Ok(Issued { token, secret: Some(payload.secret), expires_at_ms: Some(payload.expires_at_ms) })

@@ -42,8 +42,8 @@ pub async fn empty_target(app: &App, to: &KeyConfig) -> Result<Option<FilesRecor
 impl Fork {
     pub async fn run(&self, app: &App) -> Result<(), Failure> {
         let (token, lease) = reserve(app, &self.to, &self.store, self.epoch).await?;
-        let done = while_locked(app, &self.to, (token, lease), self.write_and_commit(app, token)).await;
-        ok_if_committed(app, &self.to, token, done).await
+        let done = while_locked(app, &self.to, (token, lease), self.write_and_commit(app, token.0)).await;
+        ok_if_committed(app, &self.to, token.0, done).await
     }
 
     async fn write_and_commit(&self, app: &App, token: u64) -> Result<(), Failure> {

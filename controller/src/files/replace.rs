@@ -14,6 +14,7 @@ use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::entry::{Accepted, FilesVerdict, Refusal};
 use holdfast_state::files::{FILES_AWAITED_MAX, FileReads, FilesAction, FilesCommand, RESERVED_BY};
 use holdfast_state::log::Command;
+use holdfast_types::FencingToken;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -28,7 +29,7 @@ fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
     Command::Files(Box::new(FilesCommand { store: store.to_owned(), epoch, action }))
 }
 
-fn lock(key: &KeyConfig, token: u64) -> LockToken {
+fn lock(key: &KeyConfig, token: FencingToken) -> LockToken {
     LockToken { namespace: key.namespace.clone(), name: key.name.clone(), token }
 }
 
@@ -47,7 +48,8 @@ async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let Some(held) = point.view.held_key(key, point.now_ms)? else { return Ok(false) };
     let KeyHolder::Backend { id, .. } = &held.holder else { return Ok(false) };
     // A committed final save also means that the backend has exited, even if that is not recorded yet.
-    let is_saved = point.view.files(key)?.is_some_and(|it| !it.is_open && it.generation.token == held.token);
+    let is_saved =
+        point.view.files(key)?.is_some_and(|it| !it.is_open && it.generation.token == held.token.0);
     Ok(is_saved || point.view.backend(id)?.is_some_and(|backend| backend.is_ending()))
 }
 
@@ -93,7 +95,7 @@ pub async fn reserve(
     key: &KeyConfig,
     store: &str,
     epoch: u64,
-) -> Result<(u64, LeaseConfig), Failure> {
+) -> Result<(FencingToken, LeaseConfig), Failure> {
     let answer = app.propose(command(store, epoch, FilesAction::Reserve { key: key.clone() }), None).await?;
     match answer.outcome.reply()? {
         Ok(Grant { token, lease }) => Ok((token, lease)),
@@ -112,7 +114,7 @@ pub async fn reserve(
     }
 }
 
-pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
+pub async fn unlock(app: &App, key: &KeyConfig, token: FencingToken) {
     let unlock = Command::Unlock(lock(key, token));
     if !matches!(
         timeout(UNLOCK_DEADLINE, app.proposals.proposer.propose_until_known(&unlock)).await,
@@ -136,7 +138,7 @@ pub(super) fn invalidate_working_copy(app: &App, key: &KeyConfig, home: Option<H
 pub(super) async fn while_locked<T>(
     app: &App,
     key: &KeyConfig,
-    (token, lease): (u64, LeaseConfig),
+    (token, lease): (FencingToken, LeaseConfig),
     work: impl Future<Output = T>,
 ) -> T {
     let renewals = async {
@@ -179,9 +181,9 @@ pub async fn run_on_drone(
 ) -> Result<(), Failure> {
     let home = app.store.local().view.files(key)?.and_then(|record| record.home);
     let (token, lease) = reserve(app, key, store, epoch).await?;
-    let job = job(token);
+    let job = job(token.0);
     let done = while_locked(app, key, (token, lease), store_drones.run(app, &job)).await;
-    ok_if_committed(app, key, token, done.map(drop)).await?;
+    ok_if_committed(app, key, token.0, done.map(drop)).await?;
     invalidate_working_copy(app, key, home);
     if matches!(job, FilesJob::Delete { .. }) {
         // Notify all drones of the store: any of them may have a cached or leftover copy of the old files.
@@ -203,7 +205,7 @@ pub async fn commit(
     let command = FilesCommand { store, epoch: id.generation.epoch, action: change };
     match confirmed::propose(app, command).await?.outcome.reply()? {
         FilesVerdict(Verdict::Done, _) => {
-            unlock(app, key, id.generation.token).await;
+            unlock(app, key, FencingToken(id.generation.token)).await;
             invalidate_working_copy(app, key, home);
             Ok(())
         }

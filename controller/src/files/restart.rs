@@ -21,6 +21,7 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CheckpointAction, FileReads, RESTORE_PAUSE_MS};
 use holdfast_state::log::Command;
+use holdfast_types::FencingToken;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -71,7 +72,7 @@ pub async fn reserve_running(
     key: &KeyConfig,
     store: (&str, u64),
     hung_up: &CancellationToken,
-) -> Result<(u64, LeaseConfig), Failure> {
+) -> Result<(FencingToken, LeaseConfig), Failure> {
     let (url, epoch) = store;
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     if record.is_none_or(|record| record.store != url) {

@@ -28,7 +28,7 @@ pub fn held_by<R: ReadState>(
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
     match view.held_key(key, now_ms)? {
-        Some(held) => Ok(Some(held.token)),
+        Some(held) => Ok(Some(held.token.0)),
         None => view.restoring_token(key, now_ms),
     }
 }

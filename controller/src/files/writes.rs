@@ -37,7 +37,7 @@ pub fn save_mode(backend: &BackendRecord) -> Option<SaveMode> {
 
 /// Returns the `save_token` for the backend's routes, if its responses can wait for saves.
 pub fn save_token(backend: &BackendRecord) -> Option<u64> {
-    matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token)
+    matches!(save_mode(backend)?, SaveMode::Response | SaveMode::Always).then_some(backend.token.0)
 }
 
 /// Waits until the backend's writes so far are saved. Returns false on a timeout, or if they are lost.

@@ -248,7 +248,7 @@ impl Fleet {
     ) -> Result<(), StateError> {
         let failed = |version, backend_id: String, cause| -> Result<_, StateError> {
             let has_output = match view.backend(&backend_id)? {
-                Some(backend) => backend.token >= view.deleted_at_index(&backend.key)?,
+                Some(backend) => backend.token.index() >= view.deleted_at_index(&backend.key)?,
                 None => false,
             };
             let backend_id = has_output.then_some(backend_id);

@@ -8,6 +8,7 @@ use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd};
 use holdfast_raft_store::PAUSE_MS_MIN;
 use holdfast_tables::WallClockRecord;
+use holdfast_types::FencingToken;
 use std::ops::Range;
 
 /// Tolerance for the imprecision of clock offsets and pauses, and for the interval between expiry sweeps.
@@ -16,7 +17,7 @@ const SLACK_MS: u64 = 1_000;
 /// One past holder of a lock. Times are cluster times.
 pub struct EndedLock<'a> {
     holder: &'a str,
-    token: u64,
+    token: FencingToken,
     pub ttl_ms: u64,
     held: Range<u64>,
     end: LockEnd,
@@ -77,7 +78,7 @@ impl EndedLock<'_> {
         };
         EndedHolder {
             holder: self.holder.to_owned(),
-            token: self.token,
+            token: self.token.0,
             acquired_at: self.held.start,
             ended_at: self.held.end,
             end: end.to_owned(),
@@ -149,7 +150,7 @@ mod tests {
     /// Describes the expiry of a lock that was held during these seconds of cluster time.
     fn expiry(held_s: Range<u64>, ttl_ms: u64, outages: &Outages) -> String {
         let held = held_s.start * 1000..held_s.end * 1000;
-        let lock = EndedLock { holder: "h", token: 1, ttl_ms, held, end: LockEnd::Expired };
+        let lock = EndedLock { holder: "h", token: FencingToken(1), ttl_ms, held, end: LockEnd::Expired };
         lock.shown(outages, &LeaseConfig::of_ttl(ttl_ms)).description
     }
 
@@ -200,10 +201,10 @@ mod tests {
             time_ms: 0,
             namespace: String::new(),
             name: "k".to_owned(),
-            token,
+            token: FencingToken(token),
             change,
         });
         let found = ended_locks(&events).map(|lock| (lock.holder, lock.token, lock.end));
-        assert_eq!(Vec::from_iter(found), [("cron", 2, LockEnd::Expired)]);
+        assert_eq!(Vec::from_iter(found), [("cron", FencingToken(2), LockEnd::Expired)]);
     }
 }

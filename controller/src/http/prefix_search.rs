@@ -124,6 +124,7 @@ mod tests {
     use holdfast_keys::{KeyHolder, KeyRecord};
     use holdfast_tables::codec::encode;
     use holdfast_tables::{MemState, Row, Table, Writes};
+    use holdfast_types::FencingToken;
     use std::cell::Cell;
 
     /// A state that counts the rows of its scans.
@@ -167,7 +168,7 @@ mod tests {
         let key = KeyRecord {
             tag: String::new(),
             holder: KeyHolder::Program { name: "p".into(), expiry_ms: 1 },
-            token: 9,
+            token: FencingToken(9),
             allow_renew: true,
             acquired_at_ms: 0,
             expires_at_ms: 1,
@@ -197,7 +198,7 @@ mod tests {
                 |from, limit| {
                     applied.set(applied.get() + u64::from(is_busy));
                     let (mut rows, next) = keys_after(view, None, prefix, from, limit)?;
-                    rows.iter_mut().for_each(|key| key.record.token = applied.get());
+                    rows.iter_mut().for_each(|key| key.record.token = FencingToken(applied.get()));
                     Ok(((rows, next), applied.get()))
                 },
                 cursor.as_ref(),
@@ -205,7 +206,7 @@ mod tests {
             );
             let ((rows, next), index) = page.unwrap();
             assert!(rows.len() <= limit && index == first_seen);
-            assert!(rows.iter().all(|key| key.record.token == index), "a page shows one index");
+            assert!(rows.iter().all(|key| key.record.token == FencingToken(index)), "a page shows one index");
             all.extend(rows.into_iter().map(|key| (key.namespace, key.name)));
             if next.is_none() {
                 return all;

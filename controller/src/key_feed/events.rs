@@ -2,7 +2,7 @@
 
 use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd, Renewal};
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum FeedEvent {
@@ -33,7 +33,7 @@ pub fn key_event(record: KeyEventRecord) -> FeedEvent {
         id: Some(id),
         name: record.name,
         namespace: record.namespace,
-        token: record.token,
+        token: record.token.0,
         time: record.time_ms,
         tag: None,
         backend: None,
@@ -71,13 +71,16 @@ pub fn key_event(record: KeyEventRecord) -> FeedEvent {
     FeedEvent::Key(event)
 }
 
-pub fn renewal_event(renewal: &Renewal, (namespace, name, token): (String, String, u64)) -> FeedEvent {
+pub fn renewal_event(
+    renewal: &Renewal,
+    (namespace, name, token): (String, String, FencingToken),
+) -> FeedEvent {
     FeedEvent::Key(KeyEvent {
         kind: KeyEventKind::Renewed,
         id: None,
         name,
         namespace,
-        token,
+        token: token.0,
         time: renewal.at_ms,
         tag: None,
         backend: None,

@@ -216,6 +216,7 @@ mod tests {
     use crate::key_feed::events::key_event;
     use futures::FutureExt;
     use holdfast_keys::{KeyChange, KeyEventRecord};
+    use holdfast_types::FencingToken;
 
     const CAPACITY: usize = 100;
 
@@ -224,7 +225,14 @@ mod tests {
         let event = |token| {
             let (namespace, name) = (namespace.to_owned(), "key".to_owned());
             let change = KeyChange::Released;
-            key_event(KeyEventRecord { at: (token, 0), time_ms: 0, namespace, name, token, change })
+            key_event(KeyEventRecord {
+                at: (token, 0),
+                time_ms: 0,
+                namespace,
+                name,
+                token: FencingToken(token),
+                change,
+            })
         };
         fanout.push((fanout.end()..).take(count).map(event).collect(), CAPACITY)
     }

@@ -132,6 +132,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
     use holdfast_keys::LockToken;
+    use holdfast_types::FencingToken;
 
     fn key(namespace: &str) -> KeyConfig {
         KeyConfig { namespace: namespace.to_owned(), name: "k".to_owned(), tag: String::new() }
@@ -159,7 +160,11 @@ mod tests {
         let [first, second] = [0, 1].map(|began| turns.join(&key(""), began));
         first.offer("first");
         second.offer("second");
-        let held = |namespace: &str| LockToken { namespace: namespace.into(), name: "k".into(), token: 1 };
+        let held = |namespace: &str| LockToken {
+            namespace: namespace.into(),
+            name: "k".into(),
+            token: FencingToken(1),
+        };
         assert_eq!(turns.next_claim(&Command::RenewLock(held(""))), None);
         assert_eq!(turns.next_claim(&Command::Unlock(held("n"))), None);
         assert_eq!(turns.next_claim(&Command::Unlock(held(""))), Some("first"));

@@ -5,7 +5,7 @@
 
 use holdfast_api::BackendStatus;
 use holdfast_state::backends::BackendRecord;
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ const ADDRESSES_MAX: usize = 16_384;
 pub struct Occupant {
     pub backend: String,
     pub drone_id: DroneId,
-    token: u64,
+    token: FencingToken,
 }
 
 /// The newest known backend at each address.
@@ -54,7 +54,7 @@ mod tests {
     use crate::test_records;
     use holdfast_api::BackendState;
 
-    fn ready(drone_id: DroneId, token: u64, port: u16) -> BackendRecord {
+    fn ready(drone_id: DroneId, token: FencingToken, port: u16) -> BackendRecord {
         let address = SocketAddr::from(([10, 0, 0, 1], port));
         let history = vec![(1, BackendState::Ready { address })];
         let mut backend = BackendRecord { token, history, ..test_records::backend() };
@@ -66,12 +66,16 @@ mod tests {
     fn the_older_backend_of_another_drone_loses_the_address_in_either_order() {
         let mut addresses = Addresses::default();
         let mut loser = |id, backend| addresses.record(id, &backend).map(|older| older.backend);
-        assert_eq!(loser("old", ready(DroneId(1), 5, 80)), None);
-        assert_eq!(loser("beside", ready(DroneId(2), 6, 81)), None);
-        assert_eq!(loser("new", ready(DroneId(2), 7, 80)).as_deref(), Some("old"));
-        assert_eq!(loser("old", ready(DroneId(1), 5, 80)).as_deref(), Some("old"));
-        assert_eq!(loser("new", ready(DroneId(2), 7, 80)), None);
-        assert_eq!(loser("next", ready(DroneId(2), 8, 80)), None, "a drone knows its own ports");
+        assert_eq!(loser("old", ready(DroneId(1), FencingToken(5), 80)), None);
+        assert_eq!(loser("beside", ready(DroneId(2), FencingToken(6), 81)), None);
+        assert_eq!(loser("new", ready(DroneId(2), FencingToken(7), 80)).as_deref(), Some("old"));
+        assert_eq!(loser("old", ready(DroneId(1), FencingToken(5), 80)).as_deref(), Some("old"));
+        assert_eq!(loser("new", ready(DroneId(2), FencingToken(7), 80)), None);
+        assert_eq!(
+            loser("next", ready(DroneId(2), FencingToken(8), 80)),
+            None,
+            "a drone knows its own ports"
+        );
     }
 
     #[test]
@@ -81,13 +85,13 @@ mod tests {
             backend
         };
         let mut addresses = Addresses::default();
-        addresses.record("new", &ready(DroneId(2), 7, 80));
-        addresses.record("old", &ended(ready(DroneId(1), 5, 80)));
+        addresses.record("new", &ready(DroneId(2), FencingToken(7), 80));
+        addresses.record("old", &ended(ready(DroneId(1), FencingToken(5), 80)));
         assert_eq!(addresses.0.len(), 1);
-        addresses.record("new", &ended(ready(DroneId(2), 7, 80)));
+        addresses.record("new", &ended(ready(DroneId(2), FencingToken(7), 80)));
         assert!(addresses.0.is_empty());
         for port in 0..20_000 {
-            addresses.record("any", &ready(DroneId(1), 5, port));
+            addresses.record("any", &ready(DroneId(1), FencingToken(5), port));
         }
         assert!(addresses.0.len() <= ADDRESSES_MAX);
     }

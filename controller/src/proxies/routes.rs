@@ -74,7 +74,7 @@ fn look<R: ReadState>(
             backend.access.static_token.as_deref().is_some_and(|own| connection_token::is_same(own, text))
         }
         // Backend ids can be reused, so reject a token issued before this backend acquired its key.
-        Token::Issued(payload) => payload.issued_index >= backend.token,
+        Token::Issued(payload) => payload.issued_index >= backend.token.index(),
     });
     let Some(backend) = backend else {
         // Anyone can forge a static token, so do not reveal whether its backend existed.
@@ -154,7 +154,7 @@ mod tests {
     use holdfast_state::backends::Revocation;
     use holdfast_tables::codec::encode;
     use holdfast_tables::{MemState, Table, Writes, row_keys};
-    use holdfast_types::DroneId;
+    use holdfast_types::{DroneId, FencingToken};
 
     const NOW_MS: u64 = 5_000;
     const ENDED: Route = Route::Nowhere(NoRoute::Ended);
@@ -179,7 +179,7 @@ mod tests {
         let key = KeyRecord {
             tag: String::new(),
             holder: KeyHolder::Backend { id: "ba-1".into(), drone_id: DroneId(1) },
-            token: 9,
+            token: FencingToken(9),
             allow_renew: true,
             acquired_at_ms: 0,
             expires_at_ms: key_expires_at_ms,
@@ -274,7 +274,7 @@ mod tests {
             BackendRecord { termination_asked: asked, ..ready() },
             BackendRecord { history: vec![(1, ended)], ..ready() },
             leaving,
-            BackendRecord { token: 8, ..ready() },
+            BackendRecord { token: FencingToken(8), ..ready() },
         ] {
             assert_eq!(look_at(&backend), ENDED, "{backend:?}");
         }
@@ -289,8 +289,8 @@ mod tests {
             let token = Token::Issued(Payload { issued_index, ..payload.clone() });
             look(&state(&ready(), NOW_MS + 1), NOW_MS, "", &token).unwrap()
         };
-        assert_eq!(issued_at(ready().token - 1), ENDED);
-        assert!(matches!(issued_at(ready().token), Route::To(_)));
+        assert_eq!(issued_at(ready().token.index() - 1), ENDED);
+        assert!(matches!(issued_at(ready().token.index()), Route::To(_)));
     }
 
     #[test]

@@ -274,7 +274,7 @@ pub fn message(
     let ends_scheduled = matches!(due.record.action, PendingAction::Terminate { .. })
         && due.backend.state().status() == BackendStatus::Scheduled
         && due.backend.drone.data_id.is_some();
-    let scheduled_token = ends_scheduled.then_some(due.backend.token);
+    let scheduled_token = ends_scheduled.then_some(due.backend.token.0);
     let idle_as_of =
         if due.backend.ends_as_idle { due.backend.activity.map(|notice| notice.activity_id) } else { None };
     let action = match due.record.action {
@@ -299,7 +299,7 @@ pub fn message(
             let deadlines = lease.deadlines(due.lease_from_ms.unwrap_or(local_time_ms));
             Action::Spawn {
                 executable: launch.executable_with(&options)?,
-                key: AcquiredKey { key: due.backend.key, deadlines, token },
+                key: AcquiredKey { key: due.backend.key, deadlines, token: token.0 },
                 static_token: due.backend.access.static_token,
                 incarnation,
             }
@@ -322,6 +322,7 @@ mod tests {
     use crate::test_records;
     use holdfast_api::LeaseConfig;
     use holdfast_state::backends::{ActionRecord, Launch};
+    use holdfast_types::FencingToken;
     use serde_json::json;
 
     fn due(index: u64, action: PendingAction) -> DueAction {
@@ -419,7 +420,7 @@ mod tests {
             local_time_ms: 1_000,
             heartbeat_at_ms: 0,
             lease: LeaseConfig::default(),
-            token: 17,
+            token: FencingToken(17),
             launch: Launch::from_json(r#"{"command":["x"]}"#.into()),
         }
     }

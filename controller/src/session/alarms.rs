@@ -17,7 +17,7 @@ use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::Command;
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ impl Alarms {
         let Numbered { id, body } = self.queued.pop_front_if(|_| !drone.outbox.is_busy())?;
         let waiter = is_wait(&body).then(|| body.backend.clone());
         let AlarmQuery { backend, token, action } = body;
-        let holder = Claimant { app: drone.app.clone(), drone_id: drone.id, backend, token };
+        let holder =
+            Claimant { app: drone.app.clone(), drone_id: drone.id, backend, token: FencingToken(token) };
         let (reply, handle) = abortable(holder.reply(action));
         if let Some(earlier) = waiter.clone().and_then(|backend| self.waits.insert(backend, handle)) {
             earlier.abort();
@@ -98,7 +99,7 @@ struct Claimant {
     app: App,
     drone_id: DroneId,
     backend: String,
-    token: u64,
+    token: FencingToken,
 }
 
 impl Claimant {

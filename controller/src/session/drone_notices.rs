@@ -14,7 +14,7 @@ use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
 use holdfast_state::entry::{Idle, Outcome};
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -131,7 +131,7 @@ impl Notices {
 
 fn report(item: ActivityItem) -> ActivityReport {
     let idle_ms = (item.connections == 0).then_some(item.idle_ms);
-    ActivityReport { backend_id: item.backend, token: item.token, idle_ms }
+    ActivityReport { backend_id: item.backend, token: item.token.map(FencingToken), idle_ms }
 }
 
 /// Proposes a notice once. A retry could be stale, so the drone sends a new notice instead.

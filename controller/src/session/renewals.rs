@@ -22,7 +22,7 @@ use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
 use holdfast_state::entry::{Outcome, UnexpectedOutcome};
 use holdfast_state::log::RenewalPlan;
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
@@ -47,7 +47,7 @@ pub struct Request {
 
 impl Request {
     pub fn single(request: RenewKeyRequest, received: Instant) -> Self {
-        let key = RenewKey { id: request.backend, token: request.token };
+        let key = RenewKey { id: request.backend, token: request.token.map(FencingToken) };
         Self { local_time_ms: request.local_time, received, single: true, keys: vec![key] }
     }
 
@@ -55,7 +55,7 @@ impl Request {
         let keys = request
             .keys
             .into_iter()
-            .map(|item| RenewKey { id: item.backend, token: Some(item.token) })
+            .map(|item| RenewKey { id: item.backend, token: Some(FencingToken(item.token)) })
             .collect();
         Self { local_time_ms: request.local_time, received, single: false, keys }
     }

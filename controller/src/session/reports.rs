@@ -14,7 +14,7 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::drones::{FromDrone, REPORTS_PER_ENTRY_MAX, ReportStates, StateReport};
 use holdfast_state::entry::{Outcome, ReportOutcome};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -107,7 +107,7 @@ pub fn reports(batch: &[BackendReport]) -> Vec<StateReport> {
         all.extend(report.states().map(|state| StateReport {
             backend_id: report.event.backend_id.clone(),
             state: state.clone(),
-            token: report.event.token,
+            token: report.event.token.map(FencingToken),
         }));
     }
     all

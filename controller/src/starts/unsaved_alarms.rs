@@ -12,6 +12,7 @@ use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmResults};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::FencingToken;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Settlement {
     pub key: KeyConfig,
     /// The token of a running backend that must be saved first, and the log index at which the alarm ended.
-    pub save: Option<(u64, u64)>,
+    pub save: Option<(FencingToken, u64)>,
 }
 
 impl Settlement {
@@ -130,6 +131,6 @@ fn save_job(app: &App, Settlement { key, save }: &Settlement) -> Result<Option<R
     let home = view.files(key)?.and_then(|record| record.home);
     let drone = home.map(|home| view.home_drone(&home)).transpose()?.flatten();
     Ok(drone.zip(*save).map(|((_, drone), (token, _))| {
-        RelayedJob::new(&drone, FilesJob::Save { key: key.clone(), token }, SAVE_TIMEOUT)
+        RelayedJob::new(&drone, FilesJob::Save { key: key.clone(), token: token.0 }, SAVE_TIMEOUT)
     }))
 }

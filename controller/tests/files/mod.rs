@@ -63,7 +63,7 @@ async fn start(server: &Server, name: &str, files: Value) -> Value {
 fn holder(server: &Server, name: &str) -> Option<(String, u64)> {
     let held = server.store.local().view.key(KeyName { namespace: "", name }).unwrap()?;
     let KeyHolder::Backend { id, .. } = held.holder else { return None };
-    Some((id, held.token))
+    Some((id, held.token.0))
 }
 
 /// A drone whose socket is served by a task, so that it stays connected while the test does something else.

@@ -12,7 +12,8 @@ use holdfast_state::backends::{
 use holdfast_tables::codec::{encode, newer, read_body};
 use holdfast_tables::{ClusterRecord, ProgressRecord, StateError, Table, row_keys};
 use holdfast_types::{
-    BackendState, BackendStatus, DroneId, KeyConfig, LeaseConfig, TerminationKind, TerminationReason,
+    BackendState, BackendStatus, DroneId, FencingToken, KeyConfig, LeaseConfig, TerminationKind,
+    TerminationReason,
 };
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -196,7 +197,7 @@ impl From<Key> for KeyRecord {
         Self {
             tag: old.tag,
             holder: KeyHolder::Backend { id: old.backend_id, drone_id: DroneId(old.drone_id) },
-            token: old.token,
+            token: FencingToken(old.token),
             allow_renew: old.allow_renew,
             acquired_at_ms: old.acquired_at_ms,
             expires_at_ms: old.expires_at_ms,
@@ -238,7 +239,7 @@ impl From<Backend> for BackendRecord {
             key: old.key,
             cluster: old.cluster,
             drone: BackendDrone { id: DroneId(old.drone_id), name: old.drone, ..BackendDrone::default() },
-            token: old.token,
+            token: FencingToken(old.token),
             history: old.history.into_iter().map(|(at_ms, state)| (at_ms, state.into())).collect(),
             termination_asked: old.termination_asked,
             limits: BackendLimits { lifetime_ends_at_ms, max_idle_seconds },

@@ -2,7 +2,7 @@ use super::*;
 use holdfast_keys::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{ClusterRecord, ProgressRecord, Table, row_keys};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use proptest::prelude::*;
 
 fn header(keys_held: u64) -> Header {
@@ -28,7 +28,7 @@ fn key_record(n: u64, filler: usize) -> Vec<u8> {
     encode(&KeyRecord {
         tag: "t".repeat(filler),
         holder: KeyHolder::Backend { id: format!("ba-{n}"), drone_id: DroneId(1) },
-        token: n,
+        token: FencingToken(n),
         allow_renew: true,
         acquired_at_ms: 1,
         expires_at_ms: 2,

@@ -9,7 +9,7 @@ use crate::platform::Platform;
 use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::expire;
 use holdfast_tables::{StateError, ensure};
-use holdfast_types::KeyConfig;
+use holdfast_types::{FencingToken, KeyConfig};
 
 /// Gives a key to a new holder, and returns the fencing token. `expired` is the previous holder's record.
 ///
@@ -21,9 +21,9 @@ pub fn hold(
     holder: KeyHolder,
     ttl_ms: u64,
     claim: Option<Claim>,
-) -> Result<u64, StateError> {
-    let token = cx.at.index;
-    ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
+) -> Result<FencingToken, StateError> {
+    let token = FencingToken(cx.at.index);
+    ensure(token.0 <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
     if let Some(expired) = expired {
         ensure(expired.token < token, || {
             format!("token {} of key {:?} is followed by {token}", expired.token, key.name)

@@ -2,7 +2,7 @@
 
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
-use holdfast_types::{KeyConfig, KeyName};
+use holdfast_types::{FencingToken, KeyConfig, KeyName};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Lock {
@@ -31,7 +31,7 @@ pub enum Withdrawal {
 pub struct LockToken {
     pub namespace: String,
     pub name: String,
-    pub token: u64,
+    pub token: FencingToken,
 }
 
 impl LockToken {
@@ -47,7 +47,7 @@ pub struct SweepKey {
     pub indexed_at_ms: u64,
     pub namespace: String,
     pub name: String,
-    pub token: u64,
+    pub token: FencingToken,
 }
 
 /// Renews all keys of a renewal [`crate::Round`], except those in `leave`.
@@ -67,7 +67,7 @@ pub struct RenewKey {
     /// The id of a backend, or the name of a lock.
     pub id: String,
     /// The fencing token. Required for a lock; `None` from a drone of the Plane project, which has none.
-    pub token: Option<u64>,
+    pub token: Option<FencingToken>,
 }
 
 /// A client instance that renews many locks of one namespace with one write ([`crate::Round`]).

@@ -11,8 +11,8 @@ use bincode::{Decode, Encode};
 use easy_ext::ext;
 use holdfast_tables::codec::{OneVersion, decode};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
-use holdfast_types::KeyName;
 use holdfast_types::files::Save;
+use holdfast_types::{FencingToken, KeyName};
 
 /// How many events a search reads at a time.
 const EVENTS_PER_READ: u64 = 1024;
@@ -29,7 +29,7 @@ pub struct KeyEventRecord {
     pub namespace: String,
     pub name: String,
     /// The fencing token of the holder that the event is about.
-    pub token: u64,
+    pub token: FencingToken,
     pub change: KeyChange,
 }
 
@@ -155,7 +155,7 @@ pub impl<R: ReadState> View<R> {
 pub fn record_event(
     cx: &mut EntryContext<impl Platform>,
     key: KeyName,
-    token: u64,
+    token: FencingToken,
     change: KeyChange,
 ) -> Result<(), StateError> {
     let kept = cx.cluster()?.key_events_kept;

@@ -36,5 +36,5 @@ pub(crate) fn tell_renewal(
 
 pub(crate) fn index_key(cx: &mut EntryContext<impl Platform>, key: KeyName, record: &KeyRecord) {
     let at = row_keys::timed(record.indexed_at_ms, &row_keys::key(key));
-    cx.txn.put(Table::KeyExpiry, at, record.token.to_be_bytes().to_vec());
+    cx.txn.put(Table::KeyExpiry, at, record.token.0.to_be_bytes().to_vec());
 }

@@ -2,7 +2,7 @@
 
 use bincode::{Decode, Encode};
 use holdfast_tables::StateError;
-use holdfast_types::{KeyName, LeaseConfig};
+use holdfast_types::{FencingToken, KeyName, LeaseConfig};
 
 /// The outer error is fatal to the replica. The inner error refuses the request, and changes nothing.
 pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
@@ -10,7 +10,7 @@ pub type KeyResult<T> = Result<Result<T, KeyRefusal>, StateError>;
 /// A granted lock. The lease counts from the moment when the program sent its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant {
-    pub token: u64,
+    pub token: FencingToken,
     pub lease: LeaseConfig,
 }
 
@@ -108,12 +108,12 @@ pub enum RenewedKey {
     Named {
         namespace: String,
         name: String,
-        token: u64,
+        token: FencingToken,
     },
     /// A backend's key, identified by backend id: looking up the key's name would slow down every renewal.
     OfBackend {
         id: String,
-        token: u64,
+        token: FencingToken,
     },
     /// All keys of a renewal round. Watchers list them afterwards with `View::renewed_keys`.
     OfRound {
@@ -124,7 +124,7 @@ pub enum RenewedKey {
 }
 
 impl RenewedKey {
-    pub(crate) fn named(key: KeyName, token: u64) -> Self {
+    pub(crate) fn named(key: KeyName, token: FencingToken) -> Self {
         Self::Named { namespace: key.namespace.to_owned(), name: key.name.to_owned(), token }
     }
 }

@@ -8,6 +8,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use compact_str::CompactString;
 use holdfast_tables::appended_field;
+use holdfast_types::FencingToken;
 
 appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 
@@ -29,7 +30,7 @@ pub struct LeasePage {
 pub struct PagedLease {
     /// The id of the backend that holds the key, or the name of a lock.
     pub id: PagedId,
-    pub token: u64,
+    pub token: FencingToken,
     /// The key's own expiry. Renewing its whole round may extend it: see [`crate::Rounds::expiry_of`].
     pub expires_at_ms: u64,
     pub renewable: Renewable,

@@ -9,7 +9,7 @@ use crate::round_record::Rounds;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, follow, row_keys};
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::btree_map::{BTreeMap, Entry};
 
 /// Most rows that a prefix search across namespaces reads beyond its limit, since some may not match.
@@ -150,7 +150,7 @@ impl PageExpiries {
     }
 
     /// Returns the expiry of lease `id`, or `None` if the page does not have it with `token`.
-    fn of(&self, id: &str, token: u64) -> Option<u64> {
+    fn of(&self, id: &str, token: FencingToken) -> Option<u64> {
         let lease = &self.page.leases[self.page.find(id).ok()?];
         (lease.token == token).then(|| self.rounds.expiry_of(lease))
     }

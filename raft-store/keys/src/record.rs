@@ -2,7 +2,7 @@ use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
 use holdfast_tables::appended_field;
-use holdfast_types::{DroneId, KeyName};
+use holdfast_types::{DroneId, FencingToken, KeyName};
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
@@ -12,7 +12,7 @@ pub struct KeyRecord {
     pub tag: String,
     pub holder: KeyHolder,
     /// The fencing token, which is the log index of the acquisition.
-    pub token: u64,
+    pub token: FencingToken,
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
     /// The lease's expiry. If a [lease page](Self::paged) has it, this is stale on disk and updated on reads.

@@ -12,7 +12,7 @@ use crate::record::{KeyHolder, KeyRecord};
 use crate::renewer::{Renewer, page_number};
 use crate::rounds::{join_round, leave_round, store_rounds};
 use holdfast_tables::StateError;
-use holdfast_types::{KeyName, LeaseConfig};
+use holdfast_types::{FencingToken, KeyName, LeaseConfig};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -257,7 +257,12 @@ fn renew_paged(
 }
 
 /// Returns whether the key is unexpired and matches the renewal's fencing token, if it has one.
-fn is_held_by(cx: &EntryContext<impl Platform>, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
+fn is_held_by(
+    cx: &EntryContext<impl Platform>,
+    item: &RenewKey,
+    token: FencingToken,
+    expires_at_ms: u64,
+) -> bool {
     item.token.is_none_or(|named| named == token) && expires_at_ms > cx.now_ms
 }
 

@@ -29,7 +29,7 @@ pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<
 fn sweep_key(cx: &mut EntryContext<impl Platform>, seen: &SweepKey) -> Result<(), StateError> {
     let name = KeyName { namespace: &seen.namespace, name: &seen.name };
     let entry = row_keys::timed(seen.indexed_at_ms, &row_keys::key(name));
-    if cx.txn.get(Table::KeyExpiry, &entry)? != Some(seen.token.to_be_bytes().to_vec()) {
+    if cx.txn.get(Table::KeyExpiry, &entry)? != Some(seen.token.0.to_be_bytes().to_vec()) {
         return Ok(());
     }
     let key = cx.view().key(name)?;

@@ -10,7 +10,7 @@ use holdfast_tables::{
     ChecksumSplit, ChecksumsRecord, ClusterRecord, Head, MemState, Position, ProgressRecord, StateError,
     Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{DroneId, KeyConfig, LeaseConfig};
+use holdfast_types::{DroneId, FencingToken, KeyConfig, LeaseConfig};
 
 pub const NAMESPACE: &str = "ns";
 pub const EVENTS_KEPT: u32 = 8;
@@ -173,10 +173,14 @@ fn run(cx: &mut Context, command: &Command) -> Result<Reply, StateError> {
 
 fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply, StateError> {
     let key = KeyConfig { namespace: NAMESPACE.to_owned(), name: name.to_owned(), tag: String::new() };
-    let held = |token| LockToken { namespace: NAMESPACE.to_owned(), name: name.to_owned(), token };
+    let held = |token| LockToken {
+        namespace: NAMESPACE.to_owned(),
+        name: name.to_owned(),
+        token: FencingToken(token),
+    };
     let granted = |result: Result<Grant, KeyRefusal>| {
         result.map_or_else(Reply::Refused, |Grant { token, lease }| Reply::Granted {
-            token,
+            token: token.0,
             ttl_ms: lease.expiry_ms,
         })
     };

@@ -7,7 +7,7 @@ use holdfast_keys::{
     Withdrawal,
 };
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The cluster's ttl, which is also the longest.
@@ -128,7 +128,7 @@ impl Model {
             Renewer::Drone(drone_id) => key.holder == KeyHolder::Backend { id: item.id.clone(), drone_id },
             Renewer::Client { .. } => !key.is_backend(),
         };
-        if !is_holder || key.is_disowned || item.token.is_some_and(|token| token != key.token) {
+        if !is_holder || key.is_disowned || item.token.is_some_and(|token| token != FencingToken(key.token)) {
             return RenewOutcome::NotHolder;
         }
         if key.renewer.is_some_and(|first| first != renewer) {

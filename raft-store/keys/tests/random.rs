@@ -9,7 +9,7 @@ use holdfast_tables::old_levels::{
     FORMAT_LEVEL_STOPPED_LOCKS,
 };
 use holdfast_tables::{Table, row_keys};
-use holdfast_types::{DroneId, KeyName};
+use holdfast_types::{DroneId, FencingToken, KeyName};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -134,11 +134,11 @@ impl RandomRun {
                 let item = |key: usize| match renewer {
                     Renewer::Drone(_) => RenewKey {
                         id: self.backends[key].clone(),
-                        token: token_off.map(|off| self.token(key) + off),
+                        token: token_off.map(|off| self.token(key) + off).map(FencingToken),
                     },
                     Renewer::Client { .. } => RenewKey {
                         id: self.names[key].clone(),
-                        token: Some(self.token(key) + token_off.unwrap_or(0)),
+                        token: Some(FencingToken(self.token(key) + token_off.unwrap_or(0))),
                     },
                 };
                 let items = (0..KEYS).filter(|key| named[*key]).map(item).collect();
@@ -263,7 +263,7 @@ impl RandomRun {
             (
                 name,
                 &key.holder,
-                key.token,
+                key.token.0,
                 key.expires_at_ms,
                 [key.allow_renew, key.is_stopped, key.is_managed],
             )
@@ -315,7 +315,7 @@ impl RandomRun {
         events.sort_by(|a, b| a.name.cmp(&b.name));
         self.replica.platform.freed.sort();
         let events: Vec<_> =
-            events.into_iter().map(|event| (event.name, event.token, event.change)).collect();
+            events.into_iter().map(|event| (event.name, event.token.0, event.change)).collect();
         assert_eq!(events, std::mem::take(&mut self.model.events));
         assert_eq!(self.replica.platform.freed, std::mem::take(&mut self.model.freed));
     }

@@ -20,7 +20,7 @@ use goldenscript::ArgumentConsumer;
 use holdfast_keys::{KeyChange, KeyEventReads, NamedKey, RenewKey, Renewer, Withdrawal};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{RestoredRecord, Table, Writes, row_keys};
-use holdfast_types::{DroneId, LeaseConfig};
+use holdfast_types::{DroneId, FencingToken, LeaseConfig};
 use std::collections::BTreeMap;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -154,7 +154,7 @@ fn renewer(text: &str) -> Result<Renewer<'static>> {
 
 fn renew_key(text: &str) -> Result<RenewKey> {
     Ok(match text.split_once('@') {
-        Some((id, token)) => RenewKey { id: id.to_owned(), token: Some(token.parse()?) },
+        Some((id, token)) => RenewKey { id: id.to_owned(), token: Some(FencingToken(token.parse()?)) },
         None => RenewKey { id: text.to_owned(), token: None },
     })
 }

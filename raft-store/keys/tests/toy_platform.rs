@@ -28,7 +28,7 @@ impl Platform for ToyPlatform {
     }
 
     fn key_freed(cx: &mut Context, KeyName { name, .. }: KeyName, key: &KeyRecord) -> Result<(), StateError> {
-        cx.platform.freed.push((name.to_owned(), key.token));
+        cx.platform.freed.push((name.to_owned(), key.token.0));
         Ok(())
     }
 }

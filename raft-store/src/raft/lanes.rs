@@ -131,12 +131,14 @@ mod tests {
     use futures::FutureExt;
     use holdfast_keys::{Lock, LockToken};
     use holdfast_state::drones::{Listed, Renew};
-    use holdfast_types::{DroneId, KeyConfig, TerminationKind, TerminationReason};
+    use holdfast_types::{DroneId, FencingToken, KeyConfig, TerminationKind, TerminationReason};
 
     #[test]
     fn nothing_that_a_client_proposes_shares_the_lane_of_renewals() {
-        let (key, held) =
-            (KeyConfig::default(), LockToken { namespace: "".into(), name: "k".into(), token: 1 });
+        let (key, held) = (
+            KeyConfig::default(),
+            LockToken { namespace: "".into(), name: "k".into(), token: FencingToken(1) },
+        );
         let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
         for command in [
             Command::Acquire(Box::default()),

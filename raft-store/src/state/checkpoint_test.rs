@@ -6,7 +6,7 @@ use crate::state::memory::StateMemory;
 use holdfast_keys::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{Table, Writes, row_keys};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ fn key(n: u64, expires_at_ms: u64) -> ((Table, Vec<u8>), Option<Vec<u8>>) {
     let record = KeyRecord {
         tag: String::new(),
         holder: KeyHolder::Backend { id: format!("ba-{n:012}"), drone_id: DroneId(1) },
-        token: n,
+        token: FencingToken(n),
         allow_renew: true,
         acquired_at_ms: 1_700_000_000_000,
         expires_at_ms,

@@ -29,7 +29,7 @@ pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -
         _ => {
             let at_ms = if name == "set_alarm" { Some(next(args)?.parse()?) } else { None };
             let backend = replica.view().backend(&first)?.ok_or("no such backend")?;
-            by_holder(backend.drone.id.0, &first, backend.token, replica.index, at_ms)
+            by_holder(backend.drone.id.0, &first, backend.token.0, replica.index, at_ms)
         }
     })
 }

@@ -13,7 +13,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::{DroneId, StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, StartCause, TerminationKind, TerminationReason};
 
 /// A wall-clock time, far from the cluster's time.
 const AT_MS: u64 = 1_700_000_000_000;
@@ -72,7 +72,7 @@ fn lead(fleet: &mut Fleet) -> String {
 /// A backend sets or deletes its alarm.
 fn change(fleet: &mut Fleet, id: &str, sequence: u64, at_ms: Option<u64>) -> Outcome {
     let backend = fleet.backend(id);
-    fleet.apply(by_holder(backend.drone.id.0, id, backend.token, sequence, at_ms))
+    fleet.apply(by_holder(backend.drone.id.0, id, backend.token.0, sequence, at_ms))
 }
 
 #[test]
@@ -129,9 +129,9 @@ fn only_the_holder_of_a_key_changes_its_alarm() {
     assert_eq!(change(&mut fleet, &old, 1, Some(AT_MS)), CHANGED);
     let refused = Outcome::Refused(Refusal::NotHolder);
     for (drone_id, id, token) in
-        [(2, old.as_str(), token), (1, old.as_str(), token - 1), (1, "unknown", token)]
+        [(2, old.as_str(), token), (1, old.as_str(), FencingToken(token.0 - 1)), (1, "unknown", token)]
     {
-        assert_eq!(fleet.apply(by_holder(drone_id, id, token, 2, None)), refused);
+        assert_eq!(fleet.apply(by_holder(drone_id, id, token.0, 2, None)), refused);
     }
     fleet.silent = Some(1);
     fleet.advance(LEASE.expiry_ms);

@@ -44,7 +44,10 @@ impl FleetWithSave {
         let backend = fleet.start("k", BOTH).unwrap();
         let token = fleet.backend(&backend).token;
         let mut site = Self { fleet, backend: backend.clone() };
-        assert_eq!(site.change(FilesChange::Open { token, head: None, continues: false }), Verdict::Done);
+        assert_eq!(
+            site.change(FilesChange::Open { token: token.0, head: None, continues: false }),
+            Verdict::Done
+        );
         site.fleet.ready(&backend);
         site.commit(1, SaveKind::Running);
         site
@@ -68,7 +71,7 @@ impl FleetWithSave {
     }
 
     fn commit(&mut self, sequence: u64, kind: SaveKind) -> Save {
-        let save = save(self.fleet.backend(&self.backend).token, sequence, kind);
+        let save = save(self.fleet.backend(&self.backend).token.0, sequence, kind);
         let parent = self.record("k").head_id();
         assert_eq!(self.change(FilesChange::Commit { parent, save }), Verdict::Done);
         save
@@ -86,7 +89,7 @@ impl FleetWithSave {
 
     fn reserve(&mut self, of: &str) -> u64 {
         match self.fleet.apply(command(STORE, 1, FilesAction::Reserve { key: key(of, "") })) {
-            Outcome::Locked { token, .. } => token,
+            Outcome::Locked { token, .. } => token.0,
             other => panic!("{other:?}"),
         }
     }

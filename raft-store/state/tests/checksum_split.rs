@@ -40,7 +40,7 @@ fn while_replicas_differ_nothing_is_acquired_and_all_else_works() {
     assert_eq!(run(&mut replica, split(16, &[(2, 8), (1, 7)])), Outcome::Updated(true));
     assert_eq!(connect(&mut replica, "free", "b1"), Outcome::Refused(Refusal::ChecksumsDiffer { index: 16 }));
     assert!(matches!(connect(&mut replica, "held", "b1"), Outcome::Found(_)));
-    let renewed = run(&mut replica, renew(1, "b0", Some(held.token)));
+    let renewed = run(&mut replica, renew(1, "b0", Some(held.token.0)));
     assert_eq!(renewed, Outcome::Renewed(vec![RenewOutcome::Renewed]));
     assert_eq!(run(&mut replica, accept(16, 7)), Outcome::Updated(true));
     assert!(matches!(connect(&mut replica, "free", "b1"), Outcome::Acquired(_)));

@@ -52,8 +52,8 @@ use holdfast_types::files::{
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, DroneId, KeyConfig, Offer,
-    StartCause, TerminationKind, TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, DroneId, FencingToken, KeyConfig,
+    Offer, StartCause, TerminationKind, TerminationReason,
 };
 use proptest::prelude::*;
 use serde_json::json;
@@ -65,7 +65,7 @@ fn key() -> KeyConfig {
 }
 
 fn locked() -> LockToken {
-    LockToken { namespace: "games".to_owned(), name: "room".to_owned(), token: 77 }
+    LockToken { namespace: "games".to_owned(), name: "room".to_owned(), token: FencingToken(77) }
 }
 
 fn certificate(request: CertificateRequest) -> Proposal {
@@ -155,7 +155,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                     indexed_at_ms: 1_700_000_000_000,
                     namespace: text("games"),
                     name: text("room"),
-                    token: 77,
+                    token: FencingToken(77),
                 }],
                 records: true,
             })),
@@ -169,7 +169,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                 FromDrone::Renew(Renew {
                     drone_id: DroneId(3),
                     keys: vec![
-                        RenewKey { id: text("b1"), token: Some(1 << 40) },
+                        RenewKey { id: text("b1"), token: Some(FencingToken(1 << 40)) },
                         RenewKey { id: text("b2"), token: None },
                     ],
                 }),
@@ -179,7 +179,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                     reports: vec![StateReport {
                         backend_id: text("b1"),
                         state: state_of(BackendStatus::Ready),
-                        token: Some(9),
+                        token: Some(FencingToken(9)),
                     }],
                 }),
                 FromDrone::AckActions {
@@ -192,7 +192,11 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                     incarnation: text("i1"),
                     activity_id: 7,
                     items: vec![
-                        ActivityReport { backend_id: text("b1"), token: Some(1 << 40), idle_ms: Some(5000) },
+                        ActivityReport {
+                            backend_id: text("b1"),
+                            token: Some(FencingToken(1 << 40)),
+                            idle_ms: Some(5000),
+                        },
                         ActivityReport { backend_id: text("b2"), token: None, idle_ms: None },
                     ],
                 },
@@ -200,7 +204,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                 FromDrone::Listed(Listed {
                     drone_id: DroneId(3),
                     session: text("s1"),
-                    absent: vec![(text("b1"), 1 << 40)],
+                    absent: vec![(text("b1"), FencingToken(1 << 40))],
                     ending: vec![text("b2")],
                     received: vec![text("b3")],
                     last: true,
@@ -440,7 +444,7 @@ fn alarm_commands() -> [(&'static str, Command); 4] {
     let by_holder = AlarmCommand::ByHolder {
         drone_id: DroneId(3),
         backend_id: text("b1"),
-        token: 77,
+        token: FencingToken(77),
         sequence: 300,
         at_ms: Some(at_ms),
     };
@@ -466,7 +470,7 @@ fn alarms_of_level_4(out: &mut String) {
         template_id: 70,
         tag: text("v2"),
         at_ms,
-        token: 77,
+        token: FencingToken(77),
         on_loss: OnLoss::Wait,
         ttl_ms: 6_000,
         index: 80,
@@ -840,7 +844,7 @@ fn machine_records(out: &mut String) {
 }
 
 fn round_commands() -> [(&'static str, Command); 2] {
-    let keys = vec![RenewKey { id: "b1".to_owned(), token: Some(1 << 40) }];
+    let keys = vec![RenewKey { id: "b1".to_owned(), token: Some(FencingToken(1 << 40)) }];
     let leave = vec!["b2".to_owned()];
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
     [
@@ -855,7 +859,7 @@ fn round_records(out: &mut String) {
     line(out, "record", "rounds", &Rounds { rounds: rounds.into(), indexed_at_ms: Some(90_000) });
     let leases = ttls.map(|own_ttl_ms| PagedLease {
         id: "b1".into(),
-        token: 77,
+        token: FencingToken(77),
         expires_at_ms: 61_000,
         renewable: Renewable::InRound(own_ttl_ms),
     });
@@ -868,7 +872,7 @@ fn lock_rounds(out: &mut String, locked: KeyRecord) {
     part(out, "row", "client-page", &holdfast_keys::Renewer::from(&client).page("room"));
     line(out, "record", "paged_lock", &KeyRecord { client: Some(client.id), ..locked });
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave: vec!["a".to_owned()], members: 300 };
-    let keys = vec![RenewKey { id: "room".to_owned(), token: Some(77) }];
+    let keys = vec![RenewKey { id: "room".to_owned(), token: Some(FencingToken(77)) }];
     let steps = vec![RenewStep::Round(round), RenewStep::ByName(keys)];
     line_at(out, "proposal", "renew_locks", &plain(Command::RenewLocks { client, steps }), 5);
 }
@@ -1140,7 +1144,7 @@ fn holder() -> Holder {
         backend_id: "b1".to_owned(),
         cluster: "c".to_owned(),
         drone: "d1".to_owned(),
-        token: 77,
+        token: FencingToken(77),
         state: state_of(BackendStatus::Ready),
         termination_asked: Some(TerminationKind::Soft),
         is_waited_for: true,
@@ -1184,7 +1188,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("held", refused(Refusal::Held { holder: text("b1") })),
         ("not_holder", refused(Refusal::NotHolder)),
         ("renewal_prevented", refused(Refusal::RenewalPrevented)),
-        ("locked", Outcome::Locked { token: 300, lease: LEASE }),
+        ("locked", Outcome::Locked { token: FencingToken(300), lease: LEASE }),
         ("held_for", Outcome::HeldFor { holder: holder(), is_new: true, ttl_ms: 6_000 }),
         ("renewed_for", Outcome::Renewed(vec![RenewOutcome::RenewedFor(6_000)])),
         ("declared_lost", refused(Refusal::DeclaredLost)),
@@ -1243,7 +1247,7 @@ fn backend() -> BackendRecord {
             spawn_repeated: true,
         },
         id_supplied: true,
-        token: 77,
+        token: FencingToken(77),
         history: STATUSES.iter().zip(1000..).map(|(status, at)| (at, state_of(*status))).collect(),
         termination_asked: Some((TerminationKind::Soft, TerminationReason::External)),
         ends_as_idle: false,
@@ -1472,7 +1476,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     let key = KeyRecord {
         tag: "v2".to_owned(),
         holder: KeyHolder::Backend { id: "b1".to_owned(), drone_id: DroneId(3) },
-        token: 77,
+        token: FencingToken(77),
         allow_renew: true,
         acquired_at_ms: 1000,
         expires_at_ms: 61_000,
@@ -1488,7 +1492,12 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "locked_key", &locked);
     let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
     line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked.clone() });
-    let lease = PagedLease { id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
+    let lease = PagedLease {
+        id: "b1".into(),
+        token: FencingToken(77),
+        expires_at_ms: 91_000,
+        renewable: Renewable::Yes,
+    };
     line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], indexed_at_ms: None });
     let leases = [Renewable::NeedsCheck, Renewable::For(6_000)]
         .map(|renewable| PagedLease { renewable, ..lease.clone() });
@@ -1548,7 +1557,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         local_time_ms: 1_700_000_000_000,
         heartbeat_at_ms: 2000,
         lease: LEASE,
-        token: 77,
+        token: FencingToken(77),
         launch: Launch::default(),
     };
     let mut action = ActionRecord { backend_id: "b1".to_owned(), action };
@@ -1611,7 +1620,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     template_records(&mut out);
     let subdomain = SubdomainRecord {
         namespace: "games".to_owned(),
-        first_token: 77,
+        first_token: FencingToken(77),
         is_confined: true,
         backends: 0,
         forget_at_ms: Some(1000),
@@ -1628,8 +1637,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     ] {
         let namespace = "games".to_owned();
         let name_of_key = "room".to_owned();
-        let event =
-            KeyEventRecord { at: (78, 1), time_ms: 1000, namespace, name: name_of_key, token: 77, change };
+        let event = KeyEventRecord {
+            at: (78, 1),
+            time_ms: 1000,
+            namespace,
+            name: name_of_key,
+            token: FencingToken(77),
+            change,
+        };
         line(&mut out, "record", name, &event);
     }
     for role in AccessRole::ALL {

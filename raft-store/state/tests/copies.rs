@@ -131,7 +131,7 @@ impl FleetWithCopies {
 
     fn open(&mut self, backend_id: &str, head: Option<Save>, confirmed_by: &[ReplicaId]) -> Verdict {
         let backend = self.fleet.backend(backend_id);
-        let open = FilesChange::Open { token: backend.token, head, continues: false };
+        let open = FilesChange::Open { token: backend.token.0, head, continues: false };
         self.change(&backend.key.name, open, confirmed_by)
     }
 
@@ -267,7 +267,7 @@ fn an_operator_locks_a_key_without_confirmations_and_replaces_its_files_with_the
     let reserve = FilesAction::Reserve { key: key("k", "") };
     assert_eq!(site.apply(reserve.clone(), MAJORITY), Outcome::Updated(false));
     let Outcome::Locked { token, .. } = site.apply(reserve, &[]) else { panic!("the key is not locked") };
-    let save = Save { kind: SaveKind::Delete, ..final_save(Generation { epoch: 1, token }) };
+    let save = Save { kind: SaveKind::Delete, ..final_save(Generation { epoch: 1, token: token.0 }) };
     let change = FilesChange::Replace { parent, save };
     let replace = FilesAction::Change { key: key("k", ""), drone: None, change };
     assert_eq!(verdict(site.apply(replace.clone(), &[copy(1)])), Verdict::Wait);

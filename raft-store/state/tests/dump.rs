@@ -162,7 +162,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Proxies => {
                 let record: ProxiesRecord = decode(&value)?;
                 let names: Vec<String> = record.proxies.into_iter().map(|proxy| proxy.name).collect();
-                let controller = row_keys::split_member(&key).ok_or("a controller")?;
+                let controller = row_keys::split_number(&key).ok_or("a controller")?;
                 format!("controller={controller} {} at {}", names.join(" "), seconds(record.at_ms))
             }
             Table::Certificates => {
@@ -268,8 +268,8 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 crate::tls_commands::show_row(table, &key, &value)?
             }
             Table::RetiredIssuers => format!("{} of {}", key.escape_ascii(), value.escape_ascii()),
-            Table::CodeBackends => format!("{} {:?}", show_pair(&key), row_keys::split_token(&value)),
-            Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), row_keys::split_token(&value)),
+            Table::CodeBackends => format!("{} {:?}", show_pair(&key), row_keys::split_number(&value)),
+            Table::SettingsBytes => format!("{} {:?}", key.escape_ascii(), row_keys::split_number(&value)),
             Table::RequiredSaveLog => {
                 let (index, pair) = row_keys::split_timed(&key).ok_or("an entry")?;
                 format!("#{index} {}", show_pair(pair))

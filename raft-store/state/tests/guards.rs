@@ -11,7 +11,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, apply};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{Position, StateError, Table, Txn, Writes, row_keys};
-use holdfast_types::{BackendStatus, DroneId};
+use holdfast_types::{BackendStatus, DroneId, FencingToken};
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.
 pub fn with_a_holder() -> Replica {
@@ -52,7 +52,7 @@ fn a_spawn_of_another_session_is_not_due() {
 #[test]
 fn a_spawn_without_its_key_is_not_due() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 99);
+    change_key(&mut replica, |key| key.token = FencingToken(99));
     assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
@@ -80,15 +80,15 @@ fn a_renewal_does_not_extend_the_key_of_another_backend() {
 #[test]
 fn a_terminated_report_does_not_release_the_key_of_another_token() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 99);
+    change_key(&mut replica, |key| key.token = FencingToken(99));
     replica.apply(1, stamp(0), &plain(report(1, "s1", "b1", state_of(BackendStatus::Terminated), None)));
-    assert_eq!(replica.view().key(key_named("k")).unwrap().unwrap().token, 99);
+    assert_eq!(replica.view().key(key_named("k")).unwrap().unwrap().token, FencingToken(99));
 }
 
 #[test]
 fn a_token_that_would_not_grow_stops_the_replica() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 1_000);
+    change_key(&mut replica, |key| key.token = FencingToken(1_000));
     replica.apply(1, stamp(60_000), &plain(Command::Heartbeats(vec![heartbeat(1, "s1", 560_000)])));
     let mut txn = Txn::new(&replica.state);
     let again = plain(acquire(key("k", ""), Some(spawn("b2", &[1]))));

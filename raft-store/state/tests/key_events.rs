@@ -9,7 +9,7 @@ use holdfast_keys::{
 use holdfast_state::entry::Wakeup;
 use holdfast_state::log::{Command, Proposal, Sweep, apply};
 use holdfast_tables::{Position, Txn};
-use holdfast_types::BackendStatus;
+use holdfast_types::{BackendStatus, FencingToken};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -78,7 +78,7 @@ struct History {
 fn held(replica: &Replica) -> Held {
     let (keys, next) = replica.view().keys(None, "", None, 1000).unwrap();
     assert_eq!(next, None);
-    keys.into_iter().map(|key| (key.name, key.record.token)).collect()
+    keys.into_iter().map(|key| (key.name, key.record.token.0)).collect()
 }
 
 impl History {
@@ -120,7 +120,7 @@ impl History {
                             Command::Unlock(LockToken { namespace: String::new(), name, token })
                         }
                         KeyHolder::Backend { id, drone_id } => {
-                            report(drone_id.0, "s1", &id, state_of(BackendStatus::Terminated), Some(token))
+                            report(drone_id.0, "s1", &id, state_of(BackendStatus::Terminated), Some(token.0))
                         }
                     }
                 }
@@ -213,12 +213,12 @@ impl Reader {
         self.seen += 1;
         let was = match event.change {
             KeyChange::Acquired { .. } => {
-                assert_eq!(event.token, event.at.0);
-                self.held.insert(event.name.clone(), event.token).is_none()
+                assert_eq!(event.token.index(), event.at.0);
+                self.held.insert(event.name.clone(), event.token.0).is_none()
             }
-            KeyChange::FilesResumed { .. } => self.held.get(&event.name) == Some(&event.token),
+            KeyChange::FilesResumed { .. } => self.held.get(&event.name) == Some(&event.token.0),
             KeyChange::Released | KeyChange::Expired | KeyChange::LockEnded { .. } => {
-                self.held.remove(&event.name) == Some(event.token)
+                self.held.remove(&event.name) == Some(event.token.0)
             }
         };
         assert!(was, "an event before {event:?} is missing, or it came twice");
@@ -287,7 +287,7 @@ fn renewals_are_told_only_if_asked_for() {
     let renewal = plain(Command::RenewLock(LockToken {
         namespace: String::new(),
         name: "k".to_owned(),
-        token: replica.index,
+        token: FencingToken(replica.index),
     }));
     let renew = |asked: bool| {
         let mut txn = Txn::new(&replica.state);
@@ -300,7 +300,7 @@ fn renewals_are_told_only_if_asked_for() {
     let (told, writes) = renew(true);
     let (untold, same_writes) = renew(false);
     let renewed = Renewal {
-        key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned(), token: 2 },
+        key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned(), token: FencingToken(2) },
         at_ms: 5,
         expires_at_ms: 5 + LEASE.expiry_ms,
     };

@@ -122,7 +122,7 @@ impl Customer {
     }
 
     fn save(&mut self, id: &str, kind: SaveKind, content: Content) {
-        let save = self.new_save(self.fleet.backend(id).token, kind, self.fleet.replica.index, content);
+        let save = self.new_save(self.fleet.backend(id).token.0, kind, self.fleet.replica.index, content);
         let commit = FilesChange::Commit { parent: self.record().head_id(), save };
         self.change(Some(self.fleet.drone_of(id)), commit);
     }
@@ -150,7 +150,7 @@ impl Customer {
     fn reserve(&mut self) -> u64 {
         let reserve = command(STORE, 1, FilesAction::Reserve { key: key(&self.name, "") });
         let Outcome::Locked { token, .. } = self.fleet.apply(reserve) else { panic!("it is not locked") };
-        token
+        token.0
     }
 
     fn import(&mut self) {
@@ -174,7 +174,7 @@ impl Customer {
     fn open(&mut self, id: &str) {
         let backend = self.fleet.backend(id);
         let record = self.record();
-        let open = FilesChange::Open { token: backend.token, head: record.head, continues: record.is_open };
+        let open = FilesChange::Open { token: backend.token.0, head: record.head, continues: record.is_open };
         self.change(Some(backend.drone.id.0), open);
     }
 

@@ -11,7 +11,7 @@ use holdfast_state::drones::{FromDrone, Renew};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, SweepReads};
 use holdfast_tables::{ReadState, StateError, Table, View, Writes};
-use holdfast_types::{BackendState, BackendStatus, DroneId};
+use holdfast_types::{BackendState, BackendStatus, DroneId, FencingToken};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -38,14 +38,14 @@ impl Leader {
     fn acquire(&mut self, name: &str, id: &str) -> Option<u64> {
         self.apply(Command::Heartbeats(vec![heartbeat(1, "s1", 0)]));
         match self.apply(acquire(key(name, ""), Some(spawn(id, &[1])))).0 {
-            Outcome::Acquired(holder) => Some(holder.token),
+            Outcome::Acquired(holder) => Some(holder.token.0),
             _ => None,
         }
     }
 
     /// Acquires a key of the same name for each backend, and returns their renewals.
     fn hold(&mut self, ids: impl Iterator<Item = String>) -> Vec<RenewKey> {
-        ids.map(|id| RenewKey { token: self.acquire(&id, &id), id }).collect()
+        ids.map(|id| RenewKey { token: self.acquire(&id, &id).map(FencingToken), id }).collect()
     }
 
     fn renew(&mut self, keys: &[RenewKey]) -> (Vec<RenewOutcome>, Writes) {
@@ -135,7 +135,7 @@ fn a_missing_lease_is_damage_unless_its_key_was_freed_meanwhile() {
     leader.apply(report(1, "s1", "b0", state_of(BackendStatus::Terminated), None));
     let next = leader.acquire("b0", "next");
     let racing = || changing_after(1, &before, &leader.replica.state);
-    assert_eq!(racing().key(key_named("b0")).unwrap().map(|key| key.token), next);
+    assert_eq!(racing().key(key_named("b0")).unwrap().map(|key| key.token), next.map(FencingToken));
     assert_eq!(racing().keys(None, "", None, 9).unwrap().0, []);
 
     let mut damaged = before.clone();
@@ -192,7 +192,9 @@ struct Plain {
 }
 
 fn renew_plain(held: &mut BTreeMap<String, Plain>, item: &RenewKey, now_ms: u64) -> RenewOutcome {
-    let named = |key: &&mut Plain| key.id == item.id && item.token.is_none_or(|token| token == key.token);
+    let named = |key: &&mut Plain| {
+        key.id == item.id && item.token.is_none_or(|token| token == FencingToken(key.token))
+    };
     match held.values_mut().find(named).filter(|key| key.expires_at_ms > now_ms && !key.is_leaving) {
         None => RenewOutcome::NotHolder,
         Some(key) if !key.allow_renew => RenewOutcome::Prevented,
@@ -226,7 +228,7 @@ proptest! {
                 Event::Renew(items) => {
                     let item = |(backend, more): (usize, Option<u64>)| {
                         let (id, token) = backends.get(backend)?;
-                        Some(RenewKey { id: id.clone(), token: more.map(|more| token + more) })
+                        Some(RenewKey { id: id.clone(), token: more.map(|more| token + more).map(FencingToken) })
                     };
                     let items: Vec<_> = items.into_iter().filter_map(item).collect();
                     let expected: Vec<_> = items.iter().map(|item| renew_plain(&mut held, item, now_ms)).collect();

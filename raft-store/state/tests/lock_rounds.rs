@@ -100,7 +100,7 @@ impl Locks {
     /// Token and expiry of each key that has a row.
     fn held(&self) -> Vec<(u64, u64)> {
         let (held, _) = self.replica.view().keys(None, "", None, usize::MAX).unwrap();
-        held.into_iter().map(|key| (key.record.token, key.record.expires_at_ms)).collect()
+        held.into_iter().map(|key| (key.record.token.0, key.record.expires_at_ms)).collect()
     }
 
     fn assert_nothing_is_left(&self) {

@@ -11,7 +11,7 @@ use holdfast_state::drones::{ActivityReport, FromDrone, Renew};
 use holdfast_state::log::{Applied, Command, Proposal, Sweep, apply, apply_blank};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::{CHECKSUM_EVERY, CHECKSUMS_KEPT, MemState, Position, ProgressRecord, Txn, View};
-use holdfast_types::{DroneId, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, TerminationKind, TerminationReason};
 use proptest::prelude::*;
 
 /// One entry of a log: the proposal (or a blank entry), and how far its stamp is from the one before.
@@ -46,7 +46,7 @@ fn commands() -> impl Strategy<Value = Command> {
                 acquire(key(&name, &tag), spawn)
             }),
         4 => (drone(), prop::collection::vec((backend(), token()), 0..4)).prop_map(|(drone_id, keys)| {
-            let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { id: backend_id, token }).collect();
+            let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { id: backend_id, token: token.map(FencingToken) }).collect();
             from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
         }),
         1 => (name("k", 4), any::<bool>()).prop_map(|(name, allow)| {
@@ -177,7 +177,7 @@ fn with_sweeps(log: Vec<Entry>) -> Vec<Entry> {
                 indexed_at_ms: time_ms,
                 namespace: String::new(),
                 name: "k0".to_owned(),
-                token: 5,
+                token: FencingToken(5),
             });
             entry.proposal = Some(plain(Command::Sweep(Sweep { keys, records: true })));
         }

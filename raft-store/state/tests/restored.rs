@@ -5,7 +5,7 @@ use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::log::Command;
 use holdfast_tables::codec::encode;
 use holdfast_tables::{MemState, ProgressRecord, ReadState, RestoredRecord, Table, Txn, row_keys};
-use holdfast_types::LeaseConfig;
+use holdfast_types::{FencingToken, LeaseConfig};
 
 /// Cluster time of the backup, in milliseconds.
 const BACKUP_MS: u64 = 1_700_000_000_000;
@@ -64,7 +64,7 @@ fn a_restored_cluster_acquires_nothing_for_one_full_expiry() {
     }
     beat(&mut replica, ends_ms);
     let Outcome::Acquired(holder) = connect(&mut replica, "b1", ends_ms) else { panic!("not acquired") };
-    assert!(holder.token > JUMPED);
+    assert!(holder.token > FencingToken(JUMPED));
     // A second forming changes nothing, and begins no second wait.
     assert_eq!(replica.apply(9, stamp(ends_ms), &plain(form(LEASE, 1))).0.outcome, Outcome::Formed(false));
     assert_eq!(replica.view().quarantine_left_ms(ends_ms).unwrap(), None);

@@ -16,7 +16,7 @@ use holdfast_state::entry::{Outcome, Refusal, Wakeup};
 use holdfast_state::log::{Command, RenewalPlan, SweepReads, apply};
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{Position, ReadState, Table, Txn, Writes, row_keys};
-use holdfast_types::{BackendStatus, DroneId};
+use holdfast_types::{BackendStatus, DroneId, FencingToken};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ impl Leader {
     }
 
     fn report(&mut self, held: &RenewKey, status: BackendStatus) {
-        self.apply(report(1, &self.session, &held.id, state_of(status), held.token));
+        self.apply(report(1, &self.session, &held.id, state_of(status), held.token.map(|token| token.0)));
     }
 
     /// Renews the keys as levels 1 and 2 did.
@@ -228,7 +228,7 @@ impl Leader {
     /// Token and expiry of each held key.
     fn held(&self) -> BTreeMap<String, (u64, u64)> {
         let (held, _) = self.replica.view().keys(None, "", None, usize::MAX).unwrap();
-        held.into_iter().map(|key| (key.name, (key.record.token, key.record.expires_at_ms))).collect()
+        held.into_iter().map(|key| (key.name, (key.record.token.0, key.record.expires_at_ms))).collect()
     }
 }
 
@@ -435,12 +435,15 @@ fn a_watch_is_told_of_each_renewed_key_once() {
 #[test]
 fn a_plan_names_keys_page_by_page_and_returns_outcomes_in_the_order_asked() {
     let mut leader = Leader::at_level(FORMAT_LEVEL_MAX);
-    let unknown = |number: usize| RenewKey { id: format!("unknown-{number}"), token: Some(1) };
+    let unknown = |number: usize| RenewKey { id: format!("unknown-{number}"), token: Some(FencingToken(1)) };
     let (asked, expected): (Vec<_>, Vec<_>) = (0..3_000)
         .map(|number| match number % 30 {
             0 => (leader.hold_for(LEASE.expiry_ms), RenewOutcome::Renewed),
             1 => (leader.hold_for(90_000), RenewOutcome::RenewedFor(90_000)),
-            2 => (RenewKey { token: Some(1), ..leader.hold_for(90_000) }, RenewOutcome::NotHolder),
+            2 => (
+                RenewKey { token: Some(FencingToken(1)), ..leader.hold_for(90_000) },
+                RenewOutcome::NotHolder,
+            ),
             _ => (unknown(number), RenewOutcome::Unknown),
         })
         .unzip();
@@ -557,7 +560,7 @@ fn request(backends: &BTreeMap<usize, RenewKey>, namings: &[Naming]) -> Vec<Rene
             Naming::Twice => vec![held.token; 2],
             Naming::WithoutToken => vec![None],
             Naming::WithAndWithoutToken => vec![None, held.token],
-            Naming::WrongToken => vec![held.token.map(|token| token + 1)],
+            Naming::WrongToken => vec![held.token.map(|token| FencingToken(token.0 + 1))],
         };
         keys.extend(tokens.into_iter().map(|token| RenewKey { token, ..held.clone() }));
     }

@@ -54,8 +54,8 @@ use holdfast_state::templates::{Template, TemplateReads};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::row_keys;
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, DroneId, KeyConfig, Labels, LeaseConfig, Offer,
-    TerminationKind, TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneId, FencingToken, KeyConfig, Labels,
+    LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -353,7 +353,7 @@ impl World {
             }
             "renew" => {
                 let drone_id = DroneId(next(args, "the drone")?.parse()?);
-                let token = args.take_key("token").map(str::parse).transpose()?;
+                let token = args.take_key("token").map(str::parse).transpose()?.map(FencingToken);
                 let keys =
                     rest(args).into_iter().map(|backend_id| RenewKey { id: backend_id, token }).collect();
                 from_drone(FromDrone::Renew(Renew { drone_id, keys }))
@@ -367,7 +367,7 @@ impl World {
             "report" => {
                 let drone_id = next(args, "the drone")?.parse()?;
                 let backend_id = next(args, "the backend")?;
-                let token = args.take_key("token").map(str::parse).transpose()?;
+                let token = args.take_key("token").map(str::parse).transpose()?.map(FencingToken);
                 let session = self.session_arg(args, drone_id)?;
                 let reports = rest(args)
                     .iter()
@@ -423,7 +423,7 @@ impl World {
                 session: next(args, "the session")?,
             }),
             "activity" => {
-                let token = args.take_key("token").map(str::parse).transpose()?;
+                let token = args.take_key("token").map(str::parse).transpose()?.map(FencingToken);
                 let drone_id = DroneId(next(args, "the drone")?.parse()?);
                 let incarnation = next(args, "the incarnation")?;
                 let activity_id = next(args, "the number")?.parse()?;
@@ -456,7 +456,7 @@ impl World {
                     .iter()
                     .map(|text| {
                         let (id, token) = text.split_once('@').ok_or("BACKEND@TOKEN")?;
-                        Ok((id.to_owned(), token.parse()?))
+                        Ok((id.to_owned(), FencingToken(token.parse()?)))
                     })
                     .collect::<Result<Vec<_>>>()?;
                 let listed = Listed {
@@ -520,7 +520,7 @@ impl World {
                 let held = LockToken {
                     namespace,
                     name: next(args, "the key")?,
-                    token: next(args, "the token")?.parse()?,
+                    token: FencingToken(next(args, "the token")?.parse()?),
                 };
                 match name {
                     "unlock" => Command::Unlock(held),
@@ -555,7 +555,7 @@ impl World {
                         name: key.to_owned(),
                         namespace: text_arg(args, "ns"),
                         indexed_at_ms: ms(&next(args, "the time in the index")?)?,
-                        token: next(args, "the token")?.parse()?,
+                        token: FencingToken(next(args, "the token")?.parse()?),
                     }],
                     records: false,
                 },

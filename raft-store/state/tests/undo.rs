@@ -14,8 +14,8 @@ use holdfast_state::starts::UNDO_WAIT_MS;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, encode};
 use holdfast_tables::{ReadState, Table, row_keys};
-use holdfast_types::DroneId;
 use holdfast_types::files::{FilesChange, FilesRecord, SaveId, SaveKind, SaveProblemKind, Verdict};
+use holdfast_types::{DroneId, FencingToken};
 use serde_json::json;
 
 /// The template `t` has files, and a version on trial. The key `k` is free, and its last backend's files are
@@ -90,13 +90,13 @@ impl FleetOnTrial {
     fn open(&mut self, id: &str) {
         let record = self.record();
         let token = self.fleet.backend(id).token;
-        let open = FilesChange::Open { token, head: record.head, continues: record.is_open };
+        let open = FilesChange::Open { token: token.0, head: record.head, continues: record.is_open };
         assert_eq!(self.change(self.fleet.drone_of(id), open), Verdict::Done);
     }
 
     /// Commits the final save of a backend.
     fn close(&mut self, id: &str) -> SaveId {
-        let save = save(self.fleet.backend(id).token, 1, SaveKind::End);
+        let save = save(self.fleet.backend(id).token.0, 1, SaveKind::End);
         let commit = FilesChange::Commit { parent: self.record().head_id(), save };
         assert_eq!(self.change(self.fleet.drone_of(id), commit), Verdict::Done);
         save.id
@@ -180,7 +180,7 @@ fn neither_the_same_version_nor_a_cluster_at_level_4_waits_for_the_final_save() 
 fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_before_any_start() {
     let mut site = FleetOnTrial::new();
     let (before, id) = site.begin_trial();
-    let token = site.fleet.backend(&id).token + 1;
+    let token = site.fleet.backend(&id).token.0 + 1;
     let undo_point = |site: &FleetOnTrial| site.fleet.replica.view().undo_point(&key("k", "")).unwrap();
     assert_eq!(undo_point(&site), Some(before));
     assert_eq!(site.restore(token), Verdict::Fenced);
@@ -196,7 +196,7 @@ fn a_backend_that_never_became_ready_is_undone_after_its_own_final_save_and_befo
     assert_eq!(undo_point(&site), None);
     assert_eq!((site.due(), site.record().loss), (None, None));
     let next = site.start_current().unwrap();
-    assert!(site.fleet.backend(&next).token > token);
+    assert!(site.fleet.backend(&next).token > FencingToken(token));
 }
 
 #[test]
@@ -313,7 +313,7 @@ fn the_writes_of_a_backend_that_may_have_served_stay() {
         }
         site.fleet.exit(&id, exit_code);
         site.close(&id);
-        let token = site.fleet.backend(&id).token + 1;
+        let token = site.fleet.backend(&id).token.0 + 1;
         assert_eq!((site.due(), site.restore(token)), (None, Verdict::Fenced));
 
         // The trial was open to any key, and is now confined to the one that it may have harmed.

@@ -186,7 +186,8 @@ fn a_start_on_a_drone_that_cannot_use_the_store_is_blamed_on_the_version_only_if
         fleet.store(try_template("t", with_files, Some(key("k", "")), WATCH_MS));
         let id = fleet.start("k", &[1]).unwrap();
         if gets_files {
-            let change = FilesChange::Open { token: fleet.backend(&id).token, head: None, continues: false };
+            let change =
+                FilesChange::Open { token: fleet.backend(&id).token.0, head: None, continues: false };
             let open =
                 FilesAction::Change { key: key("k", ""), drone: Some((DroneId(1), "d1".to_owned())), change };
             fleet.apply(files::command(files::STORE, 1, open));

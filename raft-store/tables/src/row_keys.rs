@@ -1,6 +1,6 @@
 //! Builds and parses the row keys of each table.
 
-use holdfast_types::{DroneId, KeyName};
+use holdfast_types::{DroneId, FencingToken, KeyName};
 
 pub const FORMAT: &[u8] = b"format";
 /// The row with the index of the entry that last raised the format level, as a `u64`.
@@ -109,8 +109,8 @@ pub fn after(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 /// Parses the fencing token in the value of an index row.
-pub fn split_token(value: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(value.try_into().ok()?))
+pub fn split_token(value: &[u8]) -> Option<FencingToken> {
+    split_number(value).map(FencingToken)
 }
 
 pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
@@ -137,8 +137,8 @@ pub fn member(id: u64) -> Vec<u8> {
     id.to_be_bytes().to_vec()
 }
 
-pub fn split_member(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.try_into().ok()?))
+pub fn split_number(bytes: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
 
 pub fn drone_backend(drone_id: DroneId, backend_id: &str) -> Vec<u8> {

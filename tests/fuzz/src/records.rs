@@ -34,7 +34,7 @@ pub fn run(input: &[u8]) -> bool {
         row_keys::split_token(input),
     );
     let _ =
-        (row_keys::split_drone(input), row_keys::split_drone_backend(input), row_keys::split_member(input));
+        (row_keys::split_drone(input), row_keys::split_drone_backend(input), row_keys::split_number(input));
     let _ = format_level(Some(input));
     binary::<ClusterRecord>(input).map(|cluster| cluster.lease.check()).is_some()
         | binary::<BackendRecord>(input).map(|backend| backend.state().status()).is_some()

@@ -86,7 +86,11 @@ pub async fn replace(world: &World, key: &KeyConfig, origin: Origin) -> Result<(
         Origin::Deletion => (SaveKind::Delete, "deletion".to_owned()),
     };
     let new = NewSave {
-        id: SaveId::next(Generation { epoch: world.last().epoch().unwrap(), token }, None, world.now_ms()),
+        id: SaveId::next(
+            Generation { epoch: world.last().epoch().unwrap(), token: token.0 },
+            None,
+            world.now_ms(),
+        ),
         kind,
         parent: head.map(|head| head.id),
         donor: None,

@@ -94,7 +94,7 @@ async fn logs(
     if !backend.owns_output() {
         return Err(Failure::not_found(format!("{id} has no output: it has not started")));
     }
-    if backend.token < point.view.deleted_at_index(&backend.key)? {
+    if backend.token.index() < point.view.deleted_at_index(&backend.key)? {
         return Err(Failure::not_found(format!("{id} has no output: its key was deleted")));
     }
     let drone = point

@@ -81,7 +81,7 @@ pub fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>)
         message: last.message,
         termination_reason: last.termination_reason.or(backend.termination_asked.map(|(_, reason)| reason)),
         termination_kind: last.termination_kind.or(backend.termination_asked.map(|(kind, _)| kind)),
-        fencing_token: backend.token,
+        fencing_token: backend.token.0,
         created_at: backend.scheduled_at_ms(),
         status_at: last.time,
         key: backend.key,

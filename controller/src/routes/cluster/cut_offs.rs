@@ -87,7 +87,7 @@ fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) 
     for (_, backend) in view.backends_of_key(key, BACKENDS_MAX)? {
         let template = backend.template.map(|from| from.name);
         if backend.start.is_none_or(|start| start.files.is_none()) {
-            if backend.token > files.generation.token {
+            if backend.token.0 > files.generation.token {
                 return Ok(true);
             }
         } else if template.as_ref().map_or(Ok(true), |name| view.template(name).map(|it| it.is_some()))? {

@@ -31,7 +31,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::backends::DroneRecord;
 use holdfast_state::files::FileReads;
-use holdfast_types::{DroneId, KeyName};
+use holdfast_types::{DroneId, FencingToken, KeyName};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -290,7 +290,7 @@ async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<
     Ok(Json(FilesImport {
         cluster_id,
         epoch,
-        token,
+        token: token.0,
         lease,
         head: record.head,
         is_checked: record.is_current(epoch),
@@ -304,7 +304,7 @@ async fn stop_and_reserve(
     key: KeyConfig,
     url: String,
     epoch: u64,
-) -> Result<(u64, LeaseConfig), Failure> {
+) -> Result<(FencingToken, LeaseConfig), Failure> {
     let hung_up = CancellationToken::new();
     let _cancels = hung_up.clone().drop_guard();
     run_detached(&app.clone(), async move {

@@ -77,7 +77,7 @@ fn info<R: ReadState>(
         backend,
         drone,
         holder,
-        token: record.token,
+        token: record.token.0,
         allow_renew: record.allow_renew,
         managed: record.is_managed,
         stopping: record.is_stopped,

@@ -61,14 +61,14 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
     let mut outputs = Vec::new();
     for (id, backend) in point.view.backends_of_key(&scope.key, KEY_OUTPUTS_MAX)? {
         if backend.last_address().is_some()
-            && backend.token >= scope.token_min
+            && backend.token.index() >= scope.token_min
             && caller.may_use(backend.template_name())
         {
             let end = backend.history.last().filter(|(_, state)| state.status() == BackendStatus::Terminated);
             outputs.push(KeyOutput {
                 backend: id,
                 drone: backend.drone.name.clone(),
-                fencing_token: backend.token,
+                fencing_token: backend.token.0,
                 ended_ago_ms: end.map(|(at_ms, _)| point.now_ms.saturating_sub(*at_ms)),
                 archive: None,
             });

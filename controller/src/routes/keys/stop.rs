@@ -17,6 +17,7 @@ use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
 use holdfast_keys::{KeyReads, LockToken};
 use holdfast_state::entry::{Changed, Refusal, WasHeld};
 use holdfast_state::log::Command;
+use holdfast_types::FencingToken;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -50,7 +51,7 @@ async fn stop(
     let _slots = app.connects.begin(clients)?;
     let _waiting = app.open.waiting_connects.take()?;
     let StopKey { name, namespace, token, wait_ms } = write.json()?;
-    let held = LockToken { namespace, name, token };
+    let held = LockToken { namespace, name, token: FencingToken(token) };
     check_key(held.as_name())?;
     caller.check_namespace(&held.namespace)?;
     let deadline = Instant::now() + Duration::from_millis(waited.attempt_wait_ms(wait_ms.unwrap_or(0)));

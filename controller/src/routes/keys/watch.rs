@@ -119,7 +119,7 @@ fn is_of_backend(app: &App, event: &FeedEvent) -> bool {
     let FeedEvent::Key(KeyEvent { namespace, name, token, backend, .. }) = event else { return true };
     let key = KeyConfig { namespace: namespace.clone(), name: name.clone(), tag: String::new() };
     let last = app.store.local().view.backends_of_key(&key, super::STATUS_BACKENDS_MAX).unwrap_or_default();
-    backend.is_some() || last.iter().any(|(_, backend)| backend.token == *token)
+    backend.is_some() || last.iter().any(|(_, backend)| backend.token.0 == *token)
 }
 
 /// Resolves with the reason once this controller must no longer serve the watch.

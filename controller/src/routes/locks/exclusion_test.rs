@@ -14,6 +14,7 @@ use holdfast_state::log::{Applied, Command, Proposal, apply};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::codec::encode;
 use holdfast_tables::{MemState, Position, ProgressRecord, RestoredRecord, Table, Txn, row_keys};
+use holdfast_types::FencingToken;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -31,7 +32,7 @@ const RECENT: usize = 3;
 /// What a controller does.
 #[derive(Clone, Copy)]
 struct Rule {
-    granted: fn(u64, &LeaseConfig, Duration) -> LockLease,
+    granted: fn(FencingToken, &LeaseConfig, Duration) -> LockLease,
     renews_replays: bool,
 }
 
@@ -151,7 +152,7 @@ fn lock(expiry_ms: Option<u64>) -> Lock {
     Lock { key, holder: "the same for all".to_owned(), expiry_ms }
 }
 
-fn held(token: u64) -> LockToken {
+fn held(token: FencingToken) -> LockToken {
     LockToken { namespace: String::new(), name: "k".to_owned(), token }
 }
 
@@ -181,7 +182,7 @@ struct Attempt {
 #[derive(Clone, Copy)]
 enum Next {
     Ask,
-    Renew { token: u64, waited_ms: u64 },
+    Renew { token: FencingToken, waited_ms: u64 },
     Withdraw,
     Nothing,
 }
@@ -189,7 +190,7 @@ enum Next {
 /// What an answer allows its program.
 #[derive(Clone)]
 struct Work {
-    token: u64,
+    token: FencingToken,
     rate: u64,
     /// In real time, with the time to kill.
     until_ms: u64,
@@ -203,7 +204,7 @@ struct World {
     requests: Vec<Request>,
     attempts: Vec<Attempt>,
     works: Vec<Work>,
-    released: BTreeSet<u64>,
+    released: BTreeSet<FencingToken>,
 }
 
 fn recent<T: Clone>(all: &[T], back: usize) -> Option<T> {

@@ -37,7 +37,7 @@ use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
 use holdfast_tables::ClusterRecord;
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use queue::{LockWait, looks_held};
 use std::time::Duration;
 
@@ -266,10 +266,10 @@ async fn take_lock(
 ///
 /// The program counts from when it sent the request, so the wait is added to each deadline, less a tenth for
 /// two clocks that are 5 % off in opposite directions.
-pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
+pub fn granted(token: FencingToken, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {
-        token,
+        token: token.0,
         renew_in_ms: lease.renew_ms + waited_ms,
         soft_in_ms: lease.soft_terminate_ms + waited_ms,
         hard_in_ms: lease.hard_terminate_ms + waited_ms,
@@ -279,7 +279,7 @@ pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
 fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Result<LockToken, Failure> {
     check_key(KeyName { namespace: &namespace, name: &name })?;
     caller.check_namespace(&namespace)?;
-    Ok(LockToken { namespace, name, token })
+    Ok(LockToken { namespace, name, token: FencingToken(token) })
 }
 
 /// Renews a lock. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
@@ -383,7 +383,7 @@ mod tests {
             let lease = LeaseConfig::of_ttl(ttl_ms);
             // The controller receives the request after `sent_ms`, and asks for the key after the wait.
             let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
-            let granted = granted(7, &lease, measured);
+            let granted = granted(FencingToken(7), &lease, measured);
             let acquired_ms = (sent_ms + waited_ms + answered_ms) as f64;
             let ended_ms = granted.hard_in_ms as f64 / program + lease.kill_ms() as f64;
             let expired_ms = acquired_ms + lease.expiry_ms as f64 / leader;

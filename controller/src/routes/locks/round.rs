@@ -17,7 +17,7 @@ use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
 use holdfast_keys::{Grant, LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::log::{Command, RenewalPlan};
-use holdfast_types::KeyName;
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::BTreeMap;
 
 /// Maximum concurrent renewals of single locks, which are needed for locks in another renewal round.
@@ -51,7 +51,9 @@ async fn renew_round(
     keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
     keys.dedup();
     let tokens = Vec::from_iter(keys.iter().map(|key| key.token));
-    let keys = Vec::from_iter(keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(key.token) }));
+    let keys = Vec::from_iter(
+        keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(FencingToken(key.token)) }),
+    );
     let mut outcomes = renew_together(&app, &client, &Vec::from_iter(&keys)).await?;
 
     let of_other_rounds = Vec::from_iter((0..keys.len()).filter(|at| outcomes[*at] == RenewOutcome::Unknown));
@@ -59,7 +61,7 @@ async fn renew_round(
         let lock = |at: usize| LockToken {
             namespace: client.namespace.clone(),
             name: keys[at].id.clone(),
-            token: tokens[at],
+            token: FencingToken(tokens[at]),
         };
         let renewed = try_join_all(positions.iter().map(|at| renew_alone(&app, lock(*at), formed))).await?;
         for (at, outcome) in positions.iter().zip(renewed) {

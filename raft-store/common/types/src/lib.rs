@@ -44,7 +44,7 @@ pub use build::Build;
 pub use condition::{DroneCondition, FilesCondition};
 pub use controller_url::{AccessToken, ControllerUrl};
 pub use field_error::FieldError;
-pub use ids::DroneId;
+pub use ids::{DroneId, FencingToken};
 pub use key::{KeyConfig, KeyName};
 pub use lease::{Deadlines, LeaseConfig};
 pub use offer::{Labels, Offer};

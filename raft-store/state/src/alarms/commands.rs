@@ -1,7 +1,7 @@
 //! The commands for alarms. Times are wall-clock times, in milliseconds since 1970.
 
 use bincode::{Decode, Encode};
-use holdfast_types::{DroneId, KeyConfig};
+use holdfast_types::{DroneId, FencingToken, KeyConfig};
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum AlarmCommand {
@@ -18,7 +18,7 @@ pub enum AlarmCommand {
     ByHolder {
         drone_id: DroneId,
         backend_id: String,
-        token: u64,
+        token: FencingToken,
         /// The number of the backend's request. The command is ignored unless this exceeds the previous one.
         sequence: u64,
         at_ms: Option<u64>,

@@ -5,7 +5,7 @@ use crate::templates::TemplateReads;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
-use holdfast_types::{DroneId, KeyConfig, KeyName};
+use holdfast_types::{DroneId, FencingToken, KeyConfig, KeyName};
 
 /// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub enum AlarmResults {
     /// The writes are saved, an operator deleted the files, or the alarm's template was deleted.
     Settled,
     /// The backend with fencing token `token` is running on the working copy that has the writes.
-    InUse { token: u64 },
+    InUse { token: FencingToken },
     /// The writes are on the key's home drone, which has yet to save them.
     AtHome,
     /// The key has restarted without the writes, or its next start would.
@@ -68,10 +68,10 @@ pub impl<R: ReadState> View<R> {
             return Ok(AlarmResults::Settled);
         }
         let epoch = self.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
-        let token = match record.writes_of(alarm.token, epoch) {
+        let token = match record.writes_of(alarm.token.0, epoch) {
             Writes::Saved => return Ok(AlarmResults::Settled),
             Writes::Lost | Writes::Unknown => return Ok(AlarmResults::Lost),
-            Writes::AtHome { token } => token,
+            Writes::AtHome { token } => FencingToken(token),
         };
         if self.held_key(&key, now_ms)?.is_some_and(|held| held.token == token) {
             return Ok(AlarmResults::InUse { token });
@@ -100,7 +100,7 @@ pub impl<R: ReadState> View<R> {
         &self,
         drone_id: DroneId,
         backend_id: &str,
-        token: u64,
+        token: FencingToken,
         now_ms: u64,
     ) -> Result<Option<BackendRecord>, StateError> {
         let Some(backend) = self.backend(backend_id)?.filter(|it| it.drone.id == drone_id) else {

@@ -4,6 +4,7 @@ use super::limits::LATER_ALARMS_MAX;
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
 use holdfast_tables::{appended_field, row_keys};
+use holdfast_types::FencingToken;
 use holdfast_types::files::OnLoss;
 
 appended_field!(AlarmRecord, unread_since: Option<u64>, is_passed_over: bool, later: Vec<LaterAlarm>);
@@ -51,13 +52,13 @@ impl AlarmRecord {
     }
 
     /// Returns true if the alarm was set while the backend with `token` ran, and no backend has read it.
-    pub fn is_unread_by(&self, token: u64) -> bool {
-        self.unread_since.is_some_and(|index| index > token)
+    pub fn is_unread_by(&self, token: FencingToken) -> bool {
+        self.unread_since.is_some_and(|index| index > token.index())
     }
 
     /// Returns the alarms that remain after the backend with `token` sets `wanted` (`None` deletes) at log
     /// index `index`. The request replaces only alarms that the backend can know of.
-    pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
+    pub(crate) fn changed_by(&self, token: FencingToken, wanted: Option<Self>, index: u64) -> Option<Self> {
         let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
         let is_unread = self.is_unread_by(token);
         match wanted {
@@ -115,7 +116,7 @@ pub struct UnsavedAlarm {
     pub tag: String,
     pub at_ms: u64,
     /// The backend's fencing token, `on_loss` and ttl, copied since the backend may be deleted first.
-    pub token: u64,
+    pub token: FencingToken,
     pub on_loss: OnLoss,
     pub ttl_ms: u64,
     /// The log index and the cluster time at which the alarm ended.

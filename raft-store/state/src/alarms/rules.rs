@@ -238,7 +238,7 @@ pub(crate) fn finish_alarm(cx: &mut Context, ended: &BackendRecord) -> Result<()
     // An alarm that the backend moved before doing its work must also be remembered until that work is saved.
     let mut ended_ms = ended.ended_alarm_ms;
     if let Some(alarm) = cx.view().alarm(ended.key.as_name())?
-        && alarm.rung_index.is_some_and(|index| index < ended.token)
+        && alarm.rung_index.is_some_and(|index| index < ended.token.index())
     {
         replace_alarm(cx, ended.key.as_name(), alarm.finished(cx.at.index))?;
         ended_ms = Some(alarm.at_ms);

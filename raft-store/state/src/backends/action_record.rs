@@ -1,7 +1,7 @@
 use super::launch::Launch;
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
-use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_types::{FencingToken, LeaseConfig, TerminationKind, TerminationReason};
 
 impl OneVersion for ActionRecord {}
 
@@ -24,7 +24,7 @@ pub enum PendingAction {
         heartbeat_at_ms: u64,
         /// The lease durations when the key was acquired.
         lease: LeaseConfig,
-        token: u64,
+        token: FencingToken,
         launch: Launch,
     },
     Terminate {

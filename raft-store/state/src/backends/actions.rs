@@ -118,7 +118,7 @@ pub(crate) fn queue_terminate(
 }
 
 pub(crate) fn delete_actions_of(cx: &mut Context, backend: &BackendRecord) -> Result<(), StateError> {
-    delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
+    delete_action(cx, backend.drone.id, (backend.token.index(), SPAWN_SUB))?;
     backend.terminate_action.map_or(Ok(()), |row_key| delete_action(cx, backend.drone.id, row_key))
 }
 

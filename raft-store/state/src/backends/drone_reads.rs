@@ -7,7 +7,7 @@ use easy_ext::ext;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, each_row, follow, row_keys,
 };
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 
 /// The page size for scanning a drone's backends. It is small because most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
@@ -73,7 +73,7 @@ pub impl<R: ReadState> View<R> {
         drone_id: DroneId,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<Vec<(String, u64)>, StateError> {
+    ) -> Result<Vec<(String, FencingToken)>, StateError> {
         let start = match after {
             Some(id) => row_keys::after(row_keys::drone_backend(drone_id, id)),
             None => row_keys::drone(drone_id),

@@ -14,6 +14,7 @@ use super::writes::forget_supplied_ids;
 use crate::entry::{CommandResult, Context, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
 use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::FencingToken;
 
 fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
@@ -54,7 +55,7 @@ pub(crate) fn index_backend(
                 forget_supplied_ids(cx, u64::MAX, 1)?;
             }
             cx.progress.supplied_ids += 1;
-            SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
+            SubdomainRecord { first_token: FencingToken(u64::MAX), ..SubdomainRecord::default() }
         }
     };
     // The oldest backend's namespace owns the subdomain. The backfill may index an older backend later.

@@ -6,7 +6,7 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, follow, name_of, row_keys, text,
 };
-use holdfast_types::{BackendStatus, KeyConfig};
+use holdfast_types::{BackendStatus, FencingToken, KeyConfig};
 
 /// A page of backends with their ids, and the cursor of the next page if there is one.
 pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
@@ -14,7 +14,7 @@ pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
     /// Returns the namespace, name and token of each renewed key, except keys that left the renewal round.
-    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
+    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, FencingToken)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
         };

@@ -8,7 +8,9 @@ use holdfast_tables::appended_field;
 use holdfast_tables::codec::OneVersion;
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::SaveId;
-use holdfast_types::{BackendState, BackendStatus, DroneId, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_types::{
+    BackendState, BackendStatus, DroneId, FencingToken, KeyConfig, TerminationKind, TerminationReason,
+};
 use std::net::SocketAddr;
 
 appended_field!(
@@ -46,7 +48,7 @@ pub struct BackendRecord {
     pub cluster: String,
     pub drone: BackendDrone,
     pub id_supplied: bool,
-    pub token: u64,
+    pub token: FencingToken,
     /// Each state with its time, oldest first. The status only advances, so there are at most eight.
     pub history: Vec<(u64, BackendState)>,
     /// The hardest termination that has been requested.
@@ -276,7 +278,7 @@ impl Revocation {
 pub struct SubdomainRecord {
     pub namespace: String,
     /// The fencing token of the first backend that used the subdomain.
-    pub first_token: u64,
+    pub first_token: FencingToken,
     /// Whether a caller whose token is limited to `namespace` has started a backend with the subdomain.
     pub is_confined: bool,
     /// The number of backend records that use the subdomain.

@@ -44,7 +44,8 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns the certificates of up to `limit` names that changed after revision `after`, with revisions.
     fn tls_changes(&self, after: u64, limit: usize) -> Result<Vec<(u64, TlsPems)>, StateError> {
-        let revision = |key: Vec<u8>| row_keys::split_token(&key).ok_or_else(|| damaged("a key of tls_pems"));
+        let revision =
+            |key: Vec<u8>| row_keys::split_number(&key).ok_or_else(|| damaged("a key of tls_pems"));
         self.records(Table::TlsPems, &row_keys::after_time(after), None, limit, revision)
     }
 

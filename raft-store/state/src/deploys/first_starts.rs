@@ -27,7 +27,7 @@ pub(crate) fn judge_first_start(
         return Ok(());
     }
     let key = &backend.key;
-    let opened = cx.view().files(key)?.filter(|record| record.generation.token == backend.token);
+    let opened = cx.view().files(key)?.filter(|record| record.generation.token == backend.token.0);
     let has_undo = cx.view().undo(key)?.is_some_and(|undo| undo.backend_id == id);
     if has_undo && (backend.may_have_served() || (backend.has_ended() && opened.is_none())) {
         delete_undo(cx, key);

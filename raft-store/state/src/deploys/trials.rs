@@ -79,7 +79,7 @@ pub(crate) fn judge_trial(
     if cx.format_level >= FORMAT_LEVEL_UNDO
         && has_failed
         && start.is_evidence
-        && cx.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token)
+        && cx.view().files(&backend.key)?.is_some_and(|it| it.generation.token == backend.token.0)
     {
         trial.key.get_or_insert_with(|| backend.key.clone());
     }

@@ -3,7 +3,7 @@ use bincode::{Decode, Encode};
 use holdfast_keys::{RenewKey, RenewRound};
 use holdfast_tables::codec::FORMAT_LEVEL_FIRST;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS};
-use holdfast_types::{BackendState, BackendsDigest, DroneCondition, DroneId, Offer};
+use holdfast_types::{BackendState, BackendsDigest, DroneCondition, DroneId, FencingToken, Offer};
 
 /// A drone's command in a [`crate::log::Command::Batch`]. Ignored if its session or incarnation is stale.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -120,7 +120,7 @@ pub struct StateReport {
     pub backend_id: String,
     pub state: BackendState,
     /// The backend's fencing token. `None` from a Plane drone.
-    pub token: Option<u64>,
+    pub token: Option<FencingToken>,
 }
 
 /// One batch of differences between the state and a drone's backend list ([`crate::drones::Listing`]).
@@ -129,7 +129,7 @@ pub struct Listed {
     pub drone_id: DroneId,
     pub session: String,
     /// Backends that the drone did not list, with their tokens.
-    pub absent: Vec<(String, u64)>,
+    pub absent: Vec<(String, FencingToken)>,
     /// Backends in the drone's list that must end. The order to terminate them is sent again.
     pub ending: Vec<String>,
     /// Backends in the drone's list whose spawn order arrived but was not acknowledged.
@@ -149,7 +149,7 @@ impl Listed {
 pub struct ActivityReport {
     pub backend_id: String,
     /// The backend's fencing token, if the drone knows it.
-    pub token: Option<u64>,
+    pub token: Option<FencingToken>,
     /// How long the backend has had no connection. `None` while it has one.
     pub idle_ms: Option<u64>,
 }

@@ -63,7 +63,7 @@ fn mark_lost(cx: &mut Context, id: &str, name: &str, key: &KeyRecord) -> Result<
     if !backend.has_ended() {
         let lost = BackendState::lost(backend.state().status());
         record_state(cx, id, &mut backend, lost)?;
-        delete_action(cx, backend.drone.id, (backend.token, SPAWN_SUB))?;
+        delete_action(cx, backend.drone.id, (backend.token.index(), SPAWN_SUB))?;
         queue_terminate(cx, id, &mut backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
     }
     index_terminated(cx, id, &backend);

@@ -10,7 +10,7 @@ use crate::backends::{
 use crate::entry::{Context, SPAWN_SUB};
 use crate::files::CodeReads;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::{DroneId, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, TerminationKind, TerminationReason};
 
 pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), StateError> {
     let drone_id = listed.drone_id;
@@ -25,8 +25,10 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
         // Keep a spawn that was queued during this session, since it has not been delivered yet.
-        if let Some(backend) = backend.filter(|backend| backend.token < drone.session.registered_index) {
-            delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
+        if let Some(backend) =
+            backend.filter(|backend| backend.token.index() < drone.session.registered_index)
+        {
+            delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
         }
     }
     for id in &listed.ending {
@@ -66,12 +68,12 @@ fn handle_absent(
     drone_id: DroneId,
     drone: &DroneRecord,
     id: &str,
-    token: u64,
+    token: FencingToken,
 ) -> Result<(), StateError> {
     let Some(mut backend) = cx.view().backend(id)? else { return Ok(()) };
     if backend.drone.id != drone_id
         || backend.token != token
-        || token >= drone.session.registered_index
+        || token.index() >= drone.session.registered_index
         || backend.has_ended()
         || backend.drone.presence == Presence::Leaving
     {
@@ -85,7 +87,7 @@ fn handle_absent(
     }
     mark_leaving(cx, id, &mut backend)?;
     if backend.drone.data_id == drone.data_id {
-        delete_action(cx, drone_id, (token, SPAWN_SUB))?;
+        delete_action(cx, drone_id, (token.index(), SPAWN_SUB))?;
     } else {
         // This drone cannot end a backend that was started from another disk, perhaps on another machine.
         delete_actions_of(cx, &backend)?;
@@ -103,7 +105,7 @@ fn redirect_spawn(
     id: &str,
     backend: &BackendRecord,
 ) -> Result<bool, StateError> {
-    let row = row_keys::action(drone_id, backend.token, SPAWN_SUB);
+    let row = row_keys::action(drone_id, backend.token.index(), SPAWN_SUB);
     let Some(mut record) = cx.view().read::<ActionRecord>(Table::Actions, &row)? else { return Ok(false) };
     let PendingAction::Spawn { target, heartbeat_at_ms, lease, launch, .. } = &mut record.action else {
         return Ok(false);
@@ -122,6 +124,6 @@ fn redirect_spawn(
         return Ok(false);
     }
     *target = SpawnTarget::Incarnation(drone.incarnation.clone());
-    put_action(cx, drone_id, (backend.token, SPAWN_SUB), &record);
+    put_action(cx, drone_id, (backend.token.index(), SPAWN_SUB), &record);
     Ok(true)
 }

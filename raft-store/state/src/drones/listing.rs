@@ -18,7 +18,7 @@ use super::commands::Listed;
 use super::limits::LISTED_PER_ENTRY_MAX;
 use crate::backends::{BackendReads, DroneReads, DroneRecord, Presence};
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::{BackendStatus, DroneId, ListedBackend};
+use holdfast_types::{BackendStatus, DroneId, FencingToken, ListedBackend};
 use std::collections::BTreeMap;
 
 /// A session's backend list, as far as it has been received.
@@ -30,7 +30,7 @@ pub struct Listing {
     /// The drone may later reconnect without listing its backends, so orders to kill one must be stored.
     may_resume: bool,
     /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
-    absent: BTreeMap<String, u64>,
+    absent: BTreeMap<String, FencingToken>,
     ending: Vec<String>,
     received: Vec<String>,
     not_held: Vec<String>,
@@ -60,7 +60,7 @@ impl Listing {
             may_resume: drone.own_leases,
             absent: backends
                 .into_iter()
-                .filter(|(_, token)| *token < drone.session.registered_index)
+                .filter(|(_, token)| token.index() < drone.session.registered_index)
                 .collect(),
             ..Self::default()
         })
@@ -77,7 +77,7 @@ impl Listing {
                 item.state.as_ref().is_some_and(|state| state.status() == BackendStatus::Terminated);
             let known = view.backend(&item.backend)?.filter(|backend| {
                 backend.drone.id == self.drone_id
-                    && item.token.is_none_or(|token| token == backend.token)
+                    && item.token.is_none_or(|token| token == backend.token.0)
                     // A backend started on another disk does not run here, even if its files were copied.
                     && backend.drone.data_id == self.data_id
             });
@@ -138,7 +138,7 @@ mod tests {
         ] {
             let listing = Listing {
                 drone_id: DroneId(1),
-                absent: (0..absent).map(|at| (format!("a{at}"), at as u64)).collect(),
+                absent: (0..absent).map(|at| (format!("a{at}"), FencingToken(at as u64))).collect(),
                 ending: (0..ending).map(|at| format!("e{at}")).collect(),
                 ..Listing::default()
             };

@@ -64,7 +64,7 @@ fn report_one(
     let is_alive = status < BackendStatus::Terminated;
     // Any report acknowledges the spawn, and a terminated backend needs no `Terminate` either.
     if is_alive {
-        delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
+        delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
     } else {
         delete_actions_of(cx, backend)?;
     }
@@ -110,7 +110,7 @@ fn correct_lost(
         && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
         && backend.lost_at_ms().is_some()
         // Backends that were restored from a backup stay `lost`.
-        && cx.view().restored()?.is_none_or(|restored| backend.token > restored.index);
+        && cx.view().restored()?.is_none_or(|restored| backend.token.index() > restored.index);
     if applies && let Some((_, state)) = backend.history.last_mut() {
         *state = reported.clone();
         backend_changed(cx, id);

@@ -1,7 +1,7 @@
 use bincode::{Decode, Encode};
 use holdfast_keys::{KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
-use holdfast_types::{BackendState, DroneId, KeyConfig, LeaseConfig, TerminationKind};
+use holdfast_types::{BackendState, DroneId, FencingToken, KeyConfig, LeaseConfig, TerminationKind};
 
 /// The encoded result of a command (`results.rs`). Peers send it and idempotency records store it, so its
 /// layout is a format.
@@ -34,7 +34,7 @@ pub enum Outcome {
     },
     /// A program holds the key under this lease, which counts from the request.
     Locked {
-        token: u64,
+        token: FencingToken,
         lease: LeaseConfig,
     },
     /// The key has a custom ttl, and was [acquired](Self::Acquired) or [found held](Self::Found).
@@ -58,7 +58,7 @@ pub struct Holder {
     pub backend_id: String,
     pub cluster: String,
     pub drone: String,
-    pub token: u64,
+    pub token: FencingToken,
     pub state: BackendState,
     /// The hardest termination that has been requested.
     pub termination_asked: Option<TerminationKind>,

@@ -17,7 +17,7 @@ use holdfast_tables::old_levels::FORMAT_LEVEL_PAGED_SAVES;
 use holdfast_types::files::{
     ChangeContext, FilesChange, FilesRecord, Holding, Home, ReplicaId, SaveFormat, Verdict,
 };
-use holdfast_types::{DroneId, KeyConfig};
+use holdfast_types::{DroneId, FencingToken, KeyConfig};
 
 /// A callback that runs after a key's files record changes, to settle an alarm that waits for a save.
 pub(crate) type OnChange = fn(&mut Context, &KeyConfig) -> Result<(), StateError>;
@@ -72,7 +72,7 @@ pub(super) fn change_files(
     {
         store.losses += 1;
         let event = KeyChange::FilesResumed { drone: loss.drone.clone(), from: loss.resumed_from };
-        record_event(cx, key.as_name(), record.generation.token, event)?;
+        record_event(cx, key.as_name(), FencingToken(record.generation.token), event)?;
     }
     if store != unchanged {
         put_store(cx, url, &store);
@@ -114,7 +114,7 @@ fn change_context(
     });
     let held = view.held_key(key, now_ms)?;
     let mut ttl_ms = lease.expiry_ms;
-    let holding = match held.as_ref().map(|held| (held.token, &held.holder)) {
+    let holding = match held.as_ref().map(|held| (held.token.0, &held.holder)) {
         Some((token, KeyHolder::Backend { id, .. })) => {
             let backend = view.known_backend(id)?;
             let is_callers =

@@ -150,7 +150,7 @@ pub(super) fn apply_checkpoint(
                 view.usable_template(&key.namespace, name)?;
             }
             // Refuse while a backend starts, since it would claim the files for its own template again.
-            if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
+            if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token.0 != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }
             record.checkpoints.template.clone_from(template);

@@ -99,7 +99,7 @@ pub impl<R: ReadState> View<R> {
             return Ok(false);
         }
         let record = self.files(&backend.key)?.unwrap_or_default();
-        if record.generation.token == backend.token && !record.needs_marker {
+        if record.generation.token == backend.token.0 && !record.needs_marker {
             return Ok(false);
         }
         let lacks_store = drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());

@@ -69,7 +69,7 @@ pub impl<R: ReadState> View<R> {
         undo: &Undo,
     ) -> Result<Option<(Option<BackendRecord>, FilesRecord)>, StateError> {
         let Some(record) = self.files(key)? else { return Ok(None) };
-        let backend = self.backend(&undo.backend_id)?.filter(|it| it.token == undo.generation.token);
+        let backend = self.backend(&undo.backend_id)?.filter(|it| it.token.0 == undo.generation.token);
         let has_opened = record.generation == undo.generation;
         let is_needed = match &backend {
             Some(backend) => {

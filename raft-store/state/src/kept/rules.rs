@@ -192,7 +192,7 @@ pub(crate) fn schedule_restart(
     };
     let version_max = current.map_or(u64::MAX, |current| current.version);
     // Record the back-off under the current version, or a key pinned to an older version would skip it.
-    let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token > version_max {
+    let version_min = match cx.format_level >= FORMAT_LEVEL_KEY_VERSIONS && key.token.index() > version_max {
         true => version_max,
         false => 0,
     };

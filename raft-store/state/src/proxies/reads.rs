@@ -38,7 +38,7 @@ pub impl<R: ReadState> View<R> {
     fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
         let mut found = Vec::new();
         each_row(&self.0, Table::Proxies, Vec::new(), None, |key, value| {
-            let id = row_keys::split_member(key).ok_or_else(|| damaged("a key of proxies"))?;
+            let id = row_keys::split_number(key).ok_or_else(|| damaged("a key of proxies"))?;
             found.push((id, decode(value)?));
             Ok(true)
         })?;

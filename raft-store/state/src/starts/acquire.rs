@@ -194,7 +194,7 @@ fn assign_key(
     count_code_backend(cx, &backend)?;
     put_backend(cx, &spawn.backend_id, &mut backend);
     let of_drone = row_keys::drone_backend(drone_id, &spawn.backend_id);
-    cx.txn.put(Table::DroneBackends, of_drone, token.to_be_bytes().to_vec());
+    cx.txn.put(Table::DroneBackends, of_drone, token.0.to_be_bytes().to_vec());
     backend_changed(cx, &spawn.backend_id);
     if spawn.id_supplied {
         cx.txn.put(Table::SuppliedIds, spawn.backend_id.as_bytes().to_vec(), Vec::new());
@@ -214,6 +214,6 @@ fn assign_key(
         launch: spawn.launch.clone(),
     };
     let action = ActionRecord { backend_id: spawn.backend_id.clone(), action };
-    put_action(cx, drone_id, (token, SPAWN_SUB), &action);
+    put_action(cx, drone_id, (token.index(), SPAWN_SUB), &action);
     Ok(backend)
 }

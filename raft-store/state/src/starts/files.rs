@@ -104,7 +104,7 @@ pub impl<R: ReadState> View<R> {
         let record = self.files(key)?;
         if !need.start.suspects.is_empty()
             && let Some(previous) = need.start.previous.as_ref()
-            && self.backend(previous)?.map(|backend| backend.token)
+            && self.backend(previous)?.map(|backend| backend.token.0)
                 != record.as_ref().map(|it| it.generation.token)
         {
             // Do not blame the last start's drone: it never got the files, so the program never ran.

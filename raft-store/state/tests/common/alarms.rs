@@ -7,7 +7,7 @@ use holdfast_state::log::Command;
 use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn wake(name: &str, template: &str, at_ms: u64) -> Command {
@@ -22,7 +22,13 @@ pub fn cancel(name: &str, only: Option<&str>) -> Command {
 
 pub fn by_holder(drone_id: i32, backend_id: &str, token: u64, sequence: u64, at_ms: Option<u64>) -> Command {
     let backend_id = backend_id.to_owned();
-    Command::Alarm(AlarmCommand::ByHolder { drone_id: DroneId(drone_id), backend_id, token, sequence, at_ms })
+    Command::Alarm(AlarmCommand::ByHolder {
+        drone_id: DroneId(drone_id),
+        backend_id,
+        token: FencingToken(token),
+        sequence,
+        at_ms,
+    })
 }
 
 pub fn ring(wall_ms: u64) -> Command {

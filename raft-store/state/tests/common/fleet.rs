@@ -76,7 +76,7 @@ impl Fleet {
         self.apply(Command::Heartbeats(vec![item]));
         let backends = self.replica.view().drone_backends(DroneId(id), None, usize::MAX).unwrap();
         for (backend_id, token) in backends {
-            self.apply(renew(id, &backend_id, Some(token)));
+            self.apply(renew(id, &backend_id, Some(token.0)));
         }
     }
 

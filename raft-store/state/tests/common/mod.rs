@@ -30,8 +30,8 @@ use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
 use holdfast_types::{
-    BackendState, BackendStatus, DroneId, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
-    TerminationReason,
+    BackendState, BackendStatus, DroneId, FencingToken, KeyConfig, Labels, LeaseConfig, Offer,
+    TerminationKind, TerminationReason,
 };
 use holdfast_types::{KeyName, ListedBackend};
 use std::collections::{BTreeMap, BTreeSet};
@@ -253,12 +253,16 @@ pub fn report(
     from_drone(FromDrone::ReportStates(ReportStates {
         drone_id: DroneId(drone_id),
         session: session.to_owned(),
-        reports: vec![StateReport { backend_id: backend_id.to_owned(), state, token }],
+        reports: vec![StateReport {
+            backend_id: backend_id.to_owned(),
+            state,
+            token: token.map(FencingToken),
+        }],
     }))
 }
 
 pub fn renew(drone_id: i32, backend_id: &str, token: Option<u64>) -> Command {
-    let keys = vec![RenewKey { id: backend_id.to_owned(), token }];
+    let keys = vec![RenewKey { id: backend_id.to_owned(), token: token.map(FencingToken) }];
     from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
 }
 
@@ -372,7 +376,7 @@ pub fn tables_agree(state: &MemState) {
             );
         } else {
             let entry = row_keys::timed(key.indexed_at_ms, name);
-            assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
+            assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.0.to_be_bytes()[..]));
             assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
             indexed.insert(entry);
         }
@@ -414,8 +418,10 @@ pub fn tables_agree(state: &MemState) {
         } else {
             assert!(held_by_it, "the live backend {id} has no key");
             *live.entry(backend.drone.id).or_default() += 1;
-            of_drones
-                .insert(row_keys::drone_backend(backend.drone.id, id), backend.token.to_be_bytes().to_vec());
+            of_drones.insert(
+                row_keys::drone_backend(backend.drone.id, id),
+                backend.token.0.to_be_bytes().to_vec(),
+            );
         }
     }
     let indexed: BTreeMap<Vec<u8>, Vec<u8>> =
@@ -519,7 +525,7 @@ pub fn tables_agree(state: &MemState) {
         let (index, sub) = row_keys::split_action(row_key).unwrap();
         match action.action {
             PendingAction::Spawn { token, .. } => {
-                assert_eq!((token, index, sub), (backend.token, backend.token, 0));
+                assert_eq!((token, index, sub), (backend.token, backend.token.index(), 0));
                 assert_eq!(backend.state().status(), BackendStatus::Scheduled, "{}", action.backend_id);
             }
             PendingAction::Terminate { .. } => assert_eq!(backend.terminate_action, Some((index, sub))),

@@ -20,7 +20,7 @@ use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, SaveKind, Verdict};
-use holdfast_types::{DroneId, StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, StartCause, TerminationKind, TerminationReason};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
@@ -410,7 +410,10 @@ impl World {
         let at = self.backends.len() - 1 - which.index(self.backends.len().min(KEYS.len()));
         let Backend { id, key, template, token, sequence: last, .. } = self.backends[at].clone();
         let old = self.alarms.get(key).cloned();
-        if self.held(key).is_none_or(|held| held.token != token || held.expires_at_ms <= self.fleet.now_ms) {
+        if self
+            .held(key)
+            .is_none_or(|held| held.token != FencingToken(token) || held.expires_at_ms <= self.fleet.now_ms)
+        {
             self.events.push("changed by a former holder");
         } else if last >= Some(sequence) {
             self.events.push("changed with a stale sequence");
@@ -467,10 +470,10 @@ impl World {
 
     fn end(&mut self, key: Name, end: End) {
         let Some(held) = self.held(key) else { return };
-        let at = self.backends.iter().position(|it| it.token == held.token).unwrap();
+        let at = self.backends.iter().position(|it| it.token == held.token.0).unwrap();
         let Backend { id, is_for_alarm, mut ended_ms, .. } = self.backends[at].clone();
         if let Some(rung_index) = self.alarms.get(key).and_then(|alarm| alarm.rung_index) {
-            let is_its_work = is_for_alarm && rung_index < held.token;
+            let is_its_work = is_for_alarm && rung_index < held.token.0;
             if is_its_work && end == End::Clean {
                 let done = self.alarms.remove(key).unwrap();
                 self.add(key, &done, done.later.clone());
@@ -517,7 +520,7 @@ fn alarms_ring_change_and_end_only_for_their_reasons() {
                     world.alarms.get(key),
                     "{key}: {so_far:?}"
                 );
-                let unsaved = view.unsaved_alarm(key_named(key)).unwrap().map(|it| (it.at_ms, it.token));
+                let unsaved = view.unsaved_alarm(key_named(key)).unwrap().map(|it| (it.at_ms, it.token.0));
                 assert_eq!(
                     unsaved,
                     world.unsaved.get(key).map(|it| (it.at_ms, it.token)),

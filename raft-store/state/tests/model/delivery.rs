@@ -11,7 +11,7 @@ use holdfast_state::entry::{Outcome, Refusal, ReportOutcome};
 use holdfast_state::log::Command;
 use holdfast_tables::Table;
 use holdfast_tables::codec::decode;
-use holdfast_types::{BackendStatus, DroneId, TerminationKind};
+use holdfast_types::{BackendStatus, DroneId, FencingToken, TerminationKind};
 
 impl Sim {
     fn session_name(&self, drone: usize, session: u64) -> String {
@@ -134,7 +134,7 @@ impl Sim {
             let held = self.model.values_mut().find(|held| {
                 held.backend_id == item.id
                     && held.drone == drone
-                    && item.token.is_none_or(|token| token == held.token)
+                    && item.token.is_none_or(|token| token == FencingToken(held.token))
                     && held.expires_at_ms > now_ms
             });
             let presence = self.replica.view().backend(&item.id).unwrap().map(|b| b.drone.presence);
@@ -242,10 +242,10 @@ impl Sim {
                 if *lease != LEASE && machine.planes {
                     return Err(format!("{id} has its own timeline and is sent to Plane's drone"));
                 }
-                spawned = Some(machine.spawn(real_ms, id, key, *token, *lease, from_ms));
+                spawned = Some(machine.spawn(real_ms, id, key, token.0, *lease, from_ms));
             }
             PendingAction::Terminate { kind, .. } => {
-                machine.terminate(real_ms, id, key, due.backend.token, *kind);
+                machine.terminate(real_ms, id, key, due.backend.token.0, *kind);
             }
         }
         let said = machine.backends.get(id).map(|backend| (backend.status, backend.token));

@@ -5,7 +5,7 @@ use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::BTreeMap;
 
 /// All of them.
@@ -75,7 +75,7 @@ fn invariant_1_exclusion(sim: &Sim) -> Result<(), String> {
 fn invariant_2_tokens_grow(sim: &Sim) -> Result<(), String> {
     for (key, record) in held(sim) {
         let last = sim.gone.get(&key).and_then(|gone| gone.last()).copied().unwrap_or(0);
-        if record.token <= last || record.token > sim.replica.index {
+        if record.token <= FencingToken(last) || record.token > FencingToken(sim.replica.index) {
             return Err(format!("invariant 2: {} has {} after {last}", key_name(key), record.token));
         }
     }
@@ -88,7 +88,7 @@ fn invariant_3_no_early_expiry(sim: &mut Sim) -> Result<(), String> {
     let ended: Vec<(usize, ModelKey)> = sim
         .model
         .iter()
-        .filter(|(key, model)| held.get(key).is_none_or(|record| record.token != model.token))
+        .filter(|(key, model)| held.get(key).is_none_or(|record| record.token != FencingToken(model.token)))
         .map(|(key, model)| (*key, model.clone()))
         .collect();
     for (key, model) in ended {
@@ -108,7 +108,7 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
     for (key, record) in held {
         let model = &sim.model[&key];
         let drone = &sim.drones[model.drone];
-        let same = record.token == model.token
+        let same = record.token == FencingToken(model.token)
             && record.holder
                 == KeyHolder::Backend { id: model.backend_id.clone(), drone_id: DroneId(drone.id) }
             && record.tag == model.tag
@@ -121,7 +121,7 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
         let backend = sim.replica.view().backend(&model.backend_id).unwrap().unwrap();
         let registered = sim.replica.view().drone(DroneId(drone.id)).unwrap().unwrap();
         if !drone.planes
-            && backend.token < registered.session.registered_index
+            && backend.token < FencingToken(registered.session.registered_index)
             && registered.incarnation == drone.incarnation_name()
             && drone.incarnation > 1
             && drone.backends.get(&model.backend_id).is_some_and(|backend| backend.running)

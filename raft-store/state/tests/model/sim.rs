@@ -12,7 +12,7 @@ use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::ClusterClock;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_types::{BackendStatus, DroneId, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_types::{BackendStatus, DroneId, FencingToken, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nearly as tight as the rule of the timeline allows: (52 s / 0.95 + 2 s) · 1.05 = 59.6 s ≤ 60 s.
@@ -210,7 +210,10 @@ impl Sim {
             view.key(key_named(&key_name(at))).unwrap().is_some_and(|key: KeyRecord| key.token == token)
         };
         // What a Plane drone has reported as ended may still hold its key, until that expires.
-        let freed = self.model.iter().filter(|(at, held)| held.drone == drone && !is_held(**at, held.token));
+        let freed = self
+            .model
+            .iter()
+            .filter(|(at, held)| held.drone == drone && !is_held(**at, FencingToken(held.token)));
         for (at, token) in freed.map(|(at, held)| (*at, held.token)).collect::<Vec<_>>() {
             self.gone.entry(at).or_default().insert(token);
             self.model.remove(&at);
@@ -556,7 +559,7 @@ impl Sim {
         let keys = it
             .backends
             .iter()
-            .map(|(id, backend)| RenewKey { id: id.clone(), token: token(backend) })
+            .map(|(id, backend)| RenewKey { id: id.clone(), token: token(backend).map(FencingToken) })
             .collect();
         let (session, local_time_ms) = (it.session, it.local_ms(self.real_ms));
         self.network.push(Message::Renew { drone, session, local_time_ms, keys });

@@ -9,8 +9,8 @@ use holdfast_state::starts::Acquire;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::{MemState, View};
 use holdfast_types::{
-    BackendState, BackendStatus, BackendsDigest, DroneId, KeyConfig, Labels, LeaseConfig, ListedBackend,
-    Offer,
+    BackendState, BackendStatus, BackendsDigest, DroneId, FencingToken, KeyConfig, Labels, LeaseConfig,
+    ListedBackend, Offer,
 };
 
 use super::state::{BACKENDS, BackendNumber, Drone, Session};
@@ -123,7 +123,7 @@ pub(crate) fn acquire(key: &str, drone: Drone, backend: BackendNumber, ttl_ms: O
 /// What a controller proposes for one key. It reads the state to which the command is applied, so a round is refused only if the
 /// key has expired, and naming it then would change nothing.
 pub(crate) fn renew(view: &View<&MemState>, drone: Drone, backend_id: String, token: Option<u64>) -> Command {
-    let key = RenewKey { id: backend_id, token };
+    let key = RenewKey { id: backend_id, token: token.map(FencingToken) };
     Command::Batch(sound(RenewalPlan::new(view, drone_id(drone), &[&key])).commands(&[&key]))
 }
 
@@ -159,7 +159,11 @@ pub(crate) fn report(
     is_over: bool,
     token: Option<u64>,
 ) -> Command {
-    let report = StateReport { backend_id: backend_id(backend), state: state(is_over), token };
+    let report = StateReport {
+        backend_id: backend_id(backend),
+        state: state(is_over),
+        token: token.map(FencingToken),
+    };
     from_drone(FromDrone::ReportStates(ReportStates {
         drone_id: drone_id(drone),
         session: session_name(session),
@@ -176,7 +180,7 @@ pub(crate) fn absent(drone: Drone, session: Session, backend: BackendNumber, tok
     from_drone(FromDrone::Listed(Listed {
         drone_id: drone_id(drone),
         session: session_name(session),
-        absent: vec![(backend_id(backend), token)],
+        absent: vec![(backend_id(backend), FencingToken(token))],
         ..Listed::default()
     }))
 }
@@ -189,7 +193,7 @@ pub(crate) fn listed(
     absent: u8,
     received: u8,
 ) -> Command {
-    let token = |id: &String| sound(view.backend(id)).map_or(0, |backend| backend.token);
+    let token = |id: &String| sound(view.backend(id)).map_or(FencingToken(0), |backend| backend.token);
     from_drone(FromDrone::Listed(Listed {
         drone_id: drone_id(drone),
         session: session_name(session),

@@ -31,7 +31,8 @@ use holdfast_tables::{
     MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
 use holdfast_types::{
-    BackendState, BackendStatus, DroneId, KeyName, LeaseConfig, ListedBackend, TerminationReason,
+    BackendState, BackendStatus, DroneId, FencingToken, KeyName, LeaseConfig, ListedBackend,
+    TerminationReason,
 };
 
 use super::commands::{self, backend_id, drone_id};
@@ -354,7 +355,7 @@ impl Machine {
                         false => (shifted(record.expires_at_ms).max(NOW_MS), NOW_MS),
                     };
                     encode(&KeyRecord {
-                        token: rank(record.token),
+                        token: FencingToken(rank(record.token.index())),
                         acquired_at_ms: 0,
                         expires_at_ms,
                         indexed_at_ms,
@@ -370,7 +371,7 @@ impl Machine {
                     let drone_id = key.first_chunk().map_or(0, |drone| i32::from_be_bytes(*drone));
                     let rounds = sound(View(rows).rounds(DroneId(drone_id)));
                     for lease in &mut page.leases {
-                        lease.token = rank(lease.token);
+                        lease.token = FencingToken(rank(lease.token.index()));
                         lease.expires_at_ms = shifted(rounds.expiry_of(lease)).max(NOW_MS);
                     }
                     encode(&page)
@@ -387,7 +388,7 @@ impl Machine {
                 Table::Backends => {
                     let record: BackendRecord = sound(decode(value));
                     encode(&BackendRecord {
-                        token: rank(record.token),
+                        token: FencingToken(rank(record.token.index())),
                         history: vec![(0, record.state().clone())],
                         terminate_action: None,
                         start: None,
@@ -410,7 +411,7 @@ impl Machine {
                     })
                 }
                 Table::DroneBackends => {
-                    let token = row_keys::split_token(value).unwrap_or_default();
+                    let token = row_keys::split_number(value).unwrap_or_default();
                     rank(token).to_be_bytes().to_vec()
                 }
                 Table::Actions => {
@@ -420,14 +421,18 @@ impl Machine {
                     else {
                         continue;
                     };
-                    *token = rank(*token);
+                    *token = FencingToken(rank(token.index()));
                     *heartbeat_at_ms = shifted(*heartbeat_at_ms);
                     if !self.is(Variant::ResendsOldDeadlines) {
                         // Only Plane's drones are given it.
                         *local_time_ms = 0;
                     }
                     let backend = sound(View(rows).backend(&record.backend_id));
-                    key = row_keys::action(backend.map_or(DroneId(0), |backend| backend.drone.id), *token, 0);
+                    key = row_keys::action(
+                        backend.map_or(DroneId(0), |backend| backend.drone.id),
+                        token.index(),
+                        0,
+                    );
                     encode(&record)
                 }
                 _ => continue,
@@ -485,7 +490,7 @@ impl Machine {
                 let PendingAction::Spawn { local_time_ms, token, lease, .. } = action.record.action else {
                     continue;
                 };
-                let is_sent_again = token < record.session.registered_index;
+                let is_sent_again = token.index() < record.session.registered_index;
                 let from_ms = match action.lease_from_ms {
                     Some(_) if is_sent_again && self.is(Variant::ResendsOldDeadlines) => local_time_ms,
                     Some(from_ms) => from_ms,
@@ -533,7 +538,7 @@ pub(crate) fn execute(rows: &mut MemState, index: u64, at_ms: u64, command: Comm
 }
 
 fn token(view: &View<&MemState>, backend: BackendNumber) -> Option<u64> {
-    sound(view.backend(&backend_id(backend))).map(|backend| backend.token)
+    sound(view.backend(&backend_id(backend))).map(|backend| backend.token.0)
 }
 
 /// Judges an outcome by the state before it.
@@ -547,7 +552,7 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
         ) => Effect {
             acquired: true,
             token_grows: (0..BACKENDS as BackendNumber)
-                .all(|other| token(&view, other).is_none_or(|other| other < holder.token)),
+                .all(|other| token(&view, other).is_none_or(|other| other < holder.token.0)),
             took_over: held.is_some(),
             ..Effect::default()
         },
@@ -559,7 +564,7 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
             },
             by_holder: held.is_some_and(|key| {
                 key.holder == KeyHolder::Backend { id: backend_id(backend), drone_id: drone_id(drone) }
-                    && Some(key.token) == token(&view, backend)
+                    && Some(key.token.0) == token(&view, backend)
                     && key.expires_at_ms > at_ms
                     && key.allow_renew
             }),
@@ -576,7 +581,7 @@ fn indexes(rows: &MemState) -> BTreeSet<u64> {
         match table {
             Table::Backends => {
                 let record: BackendRecord = sound(decode(value));
-                indexes.insert(record.token);
+                indexes.insert(record.token.index());
             }
             Table::Drones => {
                 let record: DroneRecord = sound(decode(value));

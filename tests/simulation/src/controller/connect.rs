@@ -90,11 +90,11 @@ pub async fn connect(controller: &Controller, request: &Connect) -> Connected {
     loop {
         match round(controller, request).await {
             Ok(ConnectState::Done { holder, spawned: true, .. }) => {
-                return Connected::Acquired { backend: holder.backend_id, token: holder.token };
+                return Connected::Acquired { backend: holder.backend_id, token: holder.token.0 };
             }
             Ok(ConnectState::Done { holder, .. }) => {
                 let is_ready = holder.state.status() == BackendStatus::Ready;
-                return Connected::Found { backend: holder.backend_id, token: holder.token, is_ready };
+                return Connected::Found { backend: holder.backend_id, token: holder.token.0, is_ready };
             }
             Ok(ConnectState::Leaving(_)) if SimInstant::now() < until => SimRuntime::sleep(WAIT_POLL).await,
             Ok(ConnectState::Leaving(_)) => return Connected::Refused("the key is still held".to_owned()),

@@ -88,7 +88,7 @@ fn reply(controller: &Controller, key: &str, verdict: Verdict, record: FilesReco
         is_awaited: false,
         is_settled: true,
         wall_ms: 0,
-        keys: vec![KeyFiles { key: files_key(key), record, held_by }],
+        keys: vec![KeyFiles { key: files_key(key), record, held_by: held_by.map(|token| token.0) }],
     }
 }
 
@@ -127,7 +127,7 @@ pub async fn settle_alarms(controller: Arc<Controller>) {
         for settlement in found.expect("the state can be read") {
             let is_ready = match settlement.save {
                 Some((token, _)) => {
-                    let saved = are_writes_saved(&controller, ALARM_FILES_KEY, token);
+                    let saved = are_writes_saved(&controller, ALARM_FILES_KEY, token.0);
                     matches!(SimRuntime::timeout(DEADLINE, saved).await, Ok(true))
                 }
                 None => true,

@@ -172,10 +172,13 @@ impl Keys {
                 if committed.is_replayed
                     && let Some(lock) = command.lock() =>
             {
-                return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
+                return vec![KeyEvent::Confirmed {
+                    held: self.held(&lock.key.name).cloned(),
+                    token: token.0,
+                }];
             }
             (Command::RenewLock(lock), Outcome::Locked { .. }) => {
-                let by = Renewer { backend: program_name(lock.token), token: Some(lock.token) };
+                let by = Renewer { backend: program_name(lock.token.0), token: Some(lock.token.0) };
                 events.push(self.renewed(by, committed));
             }
             (Command::RenewLocks { client, steps }, Outcome::Batch(outcomes)) => {
@@ -197,7 +200,7 @@ impl Keys {
                 }
             }
             (Command::StopLock(lock), Outcome::Updated(_)) => {
-                if let Some(held) = self.held.get_mut(&lock.name).filter(|held| held.token == lock.token) {
+                if let Some(held) = self.held.get_mut(&lock.name).filter(|held| held.token == lock.token.0) {
                     held.allow_renew = false;
                     held.is_stopped = true;
                 }
@@ -229,7 +232,7 @@ impl Keys {
                 Some((holder.key.name.clone(), holder.backend_id.clone()))
             }
             (command, Outcome::Locked { token, .. }) if let Some(lock) = command.lock() => {
-                Some((lock.key.name.clone(), program_name(*token)))
+                Some((lock.key.name.clone(), program_name(token.0)))
             }
             _ => None,
         };
@@ -255,7 +258,7 @@ impl Keys {
             events.push(KeyEvent::Acquired { key, is_held });
         }
         let answered = match outcome {
-            Outcome::Locked { token, lease } => Some((program_name(*token), lease.expiry_ms)),
+            Outcome::Locked { token, lease } => Some((program_name(token.0), lease.expiry_ms)),
             Outcome::HeldFor { holder, ttl_ms, .. } => Some((holder.backend_id.clone(), *ttl_ms)),
             Outcome::Acquired(holder) | Outcome::Found(holder) => {
                 Some((holder.backend_id.clone(), self.formed.expiry_ms))
@@ -332,9 +335,9 @@ fn step_of(command: &FromDrone) -> Option<(RoundOwner<'static>, RenewStep)> {
 fn renewer_of(owner: RoundOwner, key: &RenewKey) -> Renewer {
     let backend = match owner {
         RoundOwner::Drone(_) => key.id.clone(),
-        RoundOwner::Client { .. } => program_name(key.token.expect("a client names its tokens")),
+        RoundOwner::Client { .. } => program_name(key.token.expect("a client names its tokens").0),
     };
-    Renewer { backend, token: key.token }
+    Renewer { backend, token: key.token.map(|token| token.0) }
 }
 
 const PROGRAM: &str = "program-";
@@ -351,7 +354,7 @@ fn is_reported(command: &Command, backend: &str) -> bool {
         return backend.starts_with(PROGRAM);
     }
     if let Command::Unlock(lock) = command {
-        return program_name(lock.token) == backend;
+        return program_name(lock.token.0) == backend;
     }
     let Command::Batch(commands) = command else { return false };
     commands.iter().any(|command| match command {

@@ -89,7 +89,7 @@ impl VersionsAreTried {
                 .expect("the state can be read")
                 .is_some_and(|it| it.served().is_some())
         {
-            self.served.insert(key.clone(), (version, self.unpinned_at > previous.token));
+            self.served.insert(key.clone(), (version, self.unpinned_at > previous.token.0));
         }
         let Some(version) = backend.template_version() else { return Ok(()) };
         if self.broken.contains(&version) {

@@ -12,6 +12,7 @@ use holdfast_state::alarms::AlarmCommand;
 use holdfast_state::backends::{BackendReads, Launch};
 use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
+use holdfast_types::FencingToken;
 
 /// The last is used only in runs with files.
 pub const ALARM_KEYS: [&str; 3] = ["alarm-0", "alarm-1", ALARM_FILES_KEY];
@@ -109,8 +110,13 @@ impl World {
         let Some(drone_id) = record.map(|record| record.drone.id) else { return };
         let at_ms = self.dice.chance(700).then(|| self.draw_alarm_time(host, key));
         let backend_id = backend.to_owned();
-        let command =
-            Command::Alarm(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence: 1, at_ms });
+        let command = Command::Alarm(AlarmCommand::ByHolder {
+            drone_id,
+            backend_id,
+            token: FencingToken(token),
+            sequence: 1,
+            at_ms,
+        });
         self.repeat_late(&command);
         let late_ns = if self.dice.chance(400) { self.dice.below(LATE_NS_MAX) } else { 0 };
         self.after(late_ns, move |world| world.propose_and_forget(host, command));

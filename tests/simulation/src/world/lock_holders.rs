@@ -12,6 +12,7 @@ use holdfast_api::LeaseConfig;
 use holdfast_keys::{LockClient, LockToken};
 use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
+use holdfast_types::FencingToken;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -42,7 +43,7 @@ impl HeldLock {
         self.renew_at = Some(sent + Duration::from_millis(lease.renew_ms));
         self.hard_at = self.hard_at.max(sent + Duration::from_millis(lease.hard_terminate_ms));
         let until_ns = self.hard_at.real_ns();
-        observe(|it| it.may_run(&self.lock.name, &program_name(self.lock.token), until_ns));
+        observe(|it| it.may_run(&self.lock.name, &program_name(self.lock.token.0), until_ns));
     }
 }
 
@@ -78,7 +79,11 @@ async fn prevent_and_stop(mut dice: Dice) {
         {
             // The key may have another holder by then.
             SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
-            ask(Command::StopLock(LockToken { namespace: String::new(), name, token }), None).await;
+            ask(
+                Command::StopLock(LockToken { namespace: String::new(), name, token: FencingToken(token) }),
+                None,
+            )
+            .await;
             continue;
         }
         ask(Command::SetAllowRenew { namespace: String::new(), name, allow: dice.chance(700) }, None).await;
@@ -94,7 +99,7 @@ async fn work(mut dice: Dice, held: HeldLocks, outbox: Outbox, ttl_ms: Option<u6
         let Some((token, lease, sent)) = acquire(&mut dice, &name, ttl_ms, first, wait).await else {
             continue;
         };
-        let lock = LockToken { namespace: String::new(), name, token };
+        let lock = LockToken { namespace: String::new(), name, token: FencingToken(token) };
         let hard_at = sent + Duration::from_millis(lease.hard_terminate_ms);
         let done_at = sent + Duration::from_millis(dice.below(8 * lease.renew_ms));
         if SimInstant::now() < hard_at {
@@ -161,7 +166,7 @@ async fn renew_alone(held: &HeldLocks, lock: &LockToken) {
 
 fn record(held: &HeldLocks, lock: &LockToken, sent: SimInstant, renewal: LockRenewal) {
     let mut held = held.lock();
-    let Some(it) = held.get_mut(&lock.token) else { return };
+    let Some(it) = held.get_mut(&lock.token.0) else { return };
     match renewal {
         LockRenewal::Granted(lease) => it.extend(sent, lease),
         LockRenewal::Prevented | LockRenewal::Lost => it.renew_at = None,

@@ -12,6 +12,7 @@ use holdfast_controller::simulated::granted;
 use holdfast_keys::{Lock, LockToken, Withdrawal};
 use holdfast_state::entry::{Idempotency, Outcome, Refusal};
 use holdfast_state::log::{Command, Proposal};
+use holdfast_types::FencingToken;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -196,7 +197,7 @@ pub(super) async fn acquire(
         ask(withdraw(name, Withdrawal::Claim(claim)), None).await;
     }
     let Some(Outcome::Locked { token, lease }) = outcome else { return None };
-    Some((token, lease, from))
+    Some((token.0, lease, from))
 }
 
 /// Acquires a key, works under it for a few renewals, and gives it back.
@@ -210,7 +211,7 @@ async fn hold(dice: &mut Dice, formation: Formation) {
         return;
     };
     let [renew, hard] = [lease.renew_ms, lease.hard_terminate_ms].map(Duration::from_millis);
-    let held = LockToken { namespace: String::new(), name: name.clone(), token };
+    let held = LockToken { namespace: String::new(), name: name.clone(), token: FencingToken(token) };
     if SimInstant::now() < from + hard {
         observe(|it| it.backend_started(&name, &program_name(token), token));
         for _ in 0..dice.below(3) {

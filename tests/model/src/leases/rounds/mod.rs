@@ -255,7 +255,7 @@ impl LeaseRounds {
                     return None;
                 };
                 next.check(state.held[key].is_none_or(|held| held.left_ms == 0), LASTS);
-                Arc::make_mut(&mut next.keys)[key].token = token;
+                Arc::make_mut(&mut next.keys)[key].token = token.0;
                 next.held[key] = Some(Held { left_ms: lease.expiry_ms, ..Held::default() });
                 self.judge(&mut next, &vec![0; self.keys.len()], 0);
             }

@@ -1,5 +1,6 @@
 //! One command of a renewal's plan, and what its outcome grants.
 
+use holdfast_types::FencingToken;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
@@ -75,7 +76,7 @@ impl Proposed {
     /// What a controller that reads `store` proposes for the set `named`.
     pub fn plan(store: &Store, renewer: Renewer, keys: &[Key], named: u8) -> Vec<Proposed> {
         let positions: Vec<usize> = (0..keys.len()).filter(|at| named & (1 << *at) != 0).collect();
-        let item = |key: &Key| RenewKey { id: key.id.clone(), token: Some(key.token) };
+        let item = |key: &Key| RenewKey { id: key.id.clone(), token: Some(FencingToken(key.token)) };
         let items: Vec<_> = positions.iter().map(|at| item(&keys[*at])).collect();
         Request { plan: AnyPlan::new(store, renewer, &items), positions, items }.proposals()
     }
@@ -91,7 +92,7 @@ impl Proposed {
     /// The set of its keys that it names by an earlier token.
     pub fn stale(&self, keys: &[Key]) -> u8 {
         let named = self.request.positions.iter().zip(&self.request.items);
-        let stale = named.filter(|(at, item)| item.token != Some(keys[**at].token));
+        let stale = named.filter(|(at, item)| item.token != Some(FencingToken(keys[**at].token)));
         self.covers & stale.fold(0, |set, (at, _)| set | (1 << at))
     }
 

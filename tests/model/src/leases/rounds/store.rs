@@ -12,7 +12,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::Command;
 use holdfast_tables::codec::decode;
 use holdfast_tables::{MemState, Table, View, row_keys};
-use holdfast_types::{KeyConfig, KeyName, LeaseConfig};
+use holdfast_types::{FencingToken, KeyConfig, KeyName, LeaseConfig};
 
 use super::{Limits, TICK_MS};
 use crate::leases::commands::{self, backend_id, drone_id};
@@ -46,7 +46,7 @@ impl Key {
     }
 
     pub fn lock_token(&self) -> LockToken {
-        LockToken { namespace: String::new(), name: self.name.clone(), token: self.token }
+        LockToken { namespace: String::new(), name: self.name.clone(), token: FencingToken(self.token) }
     }
 }
 

@@ -2,6 +2,7 @@
 //! state, whether it is applied after each entry or only at the end.
 
 use holdfast_state::entry::Holder;
+use holdfast_types::FencingToken;
 
 use super::*;
 use crate::leases::reductions::Random;
@@ -31,11 +32,11 @@ impl Plain {
 
 fn without_token(outcome: Outcome) -> Outcome {
     match outcome {
-        Outcome::Acquired(holder) => Outcome::Acquired(Holder { token: 0, ..holder }),
-        Outcome::Found(holder) => Outcome::Found(Holder { token: 0, ..holder }),
-        Outcome::Leaving(holder) => Outcome::Leaving(Holder { token: 0, ..holder }),
+        Outcome::Acquired(holder) => Outcome::Acquired(Holder { token: FencingToken(0), ..holder }),
+        Outcome::Found(holder) => Outcome::Found(Holder { token: FencingToken(0), ..holder }),
+        Outcome::Leaving(holder) => Outcome::Leaving(Holder { token: FencingToken(0), ..holder }),
         Outcome::HeldFor { holder, is_new, ttl_ms } => {
-            Outcome::HeldFor { holder: Holder { token: 0, ..holder }, is_new, ttl_ms }
+            Outcome::HeldFor { holder: Holder { token: FencingToken(0), ..holder }, is_new, ttl_ms }
         }
         outcome => outcome,
     }
