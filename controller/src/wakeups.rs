@@ -8,7 +8,7 @@
 
 use holdfast_keys::Renewal;
 use holdfast_state::entry::Wakeup;
-use holdfast_types::DroneId;
+use holdfast_types::{DroneId, KeyName};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,13 +41,15 @@ pub enum Topic {
 }
 
 impl Topic {
+    pub fn key(key: KeyName) -> Self {
+        Self::Key { namespace: key.namespace.to_owned(), name: key.name.to_owned() }
+    }
+
     fn of(effect: &Wakeup) -> Option<Self> {
         match effect {
             Wakeup::Actions { drone_id } | Wakeup::Session { drone_id, .. } => Some(Self::Drone(*drone_id)),
             Wakeup::Backend { backend_id } => Some(Self::Backend(backend_id.clone())),
-            Wakeup::KeyFreed { namespace, name } => {
-                Some(Self::Key { namespace: namespace.clone(), name: name.clone() })
-            }
+            Wakeup::KeyFreed { namespace, name } => Some(Self::key(KeyName { namespace, name })),
             Wakeup::AccessTokens => Some(Self::AccessTokens),
             Wakeup::Addresses => Some(Self::Addresses),
             Wakeup::Tls => Some(Self::Tls),

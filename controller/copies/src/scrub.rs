@@ -11,7 +11,7 @@ use crate::wire::Integrity;
 use crate::wire::SizeClass::Bulk;
 use holdfast_files::Folder;
 use holdfast_state::files::CopyReads;
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, KeyName};
 use std::collections::HashSet;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
@@ -68,11 +68,8 @@ impl Scrubber<'_> {
             if !(is_suspect || is_due) || !matches!(raft.epoch(), Ok(Some(_))) {
                 continue;
             }
-            let after = marker.scrubbed_key.map(|(namespace, name)| KeyConfig {
-                namespace,
-                name,
-                tag: String::new(),
-            });
+            let after = marker.scrubbed_key.as_ref().map(|(namespace, name)| KeyName { namespace, name });
+            let after = after.map(|key| key.with_tag(""));
             if let Err(error) = self.scrub(after).await {
                 tracing::warn!(%error, "the replica's scrub failed; it will resume");
                 sleep(RETRY_PAUSE).await;

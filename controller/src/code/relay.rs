@@ -10,8 +10,7 @@ use holdfast_api::code::{
     CODE_OBJECT_BYTES_MAX, CodeJob, CodeReply, CodeResult, LISTED_OBJECTS_MAX, ObjectPiece, PIECE_BYTES_MAX,
 };
 use holdfast_api::files_socket::FilesFailure;
-use holdfast_state::backends::DroneRecord;
-use holdfast_types::DroneId;
+use holdfast_state::backends::{DroneRecord, DroneRows};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -33,12 +32,7 @@ fn wrong_reply() -> FilesFailure {
 
 impl CodeRelay {
     /// Creates a relay through `drones`, which come from [`crate::files::status::store_drones`].
-    pub fn new(
-        app: &App,
-        template: &str,
-        store: &str,
-        mut drones: Vec<(DroneId, DroneRecord)>,
-    ) -> Result<Self, Failure> {
+    pub fn new(app: &App, template: &str, store: &str, mut drones: DroneRows) -> Result<Self, Failure> {
         drones.retain(|(_, drone)| drone.scheduling().condition.mounts_code);
         let drones = StoreDrones::of(app, store, drones).map_err(|_| {
             unavailable(&format!("no connected drone mounts code and has the --files-store {store}"))

@@ -11,16 +11,13 @@ use crate::http::prefix_search::row_range;
 use holdfast_api::code::{CODE_NAMESPACE, code_key};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::DroneRecord;
+use holdfast_state::backends::DroneRows;
 use holdfast_state::files::{CodeAction, CodeReads, FileReads};
 use holdfast_tables::{StateError, row_keys};
-use holdfast_types::DroneId;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_secs(5);
 const SCAN_ROWS: usize = 256;
-
-type Drones = Vec<(DroneId, DroneRecord)>;
 
 struct UnneededCode {
     template: String,
@@ -46,7 +43,7 @@ pub async fn release_code(app: App) {
     }
 }
 
-fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), StateError> {
+fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, DroneRows), StateError> {
     let ReadPoint { view, now_ms, .. } = point;
     let (mut start, end) = row_range(None, Some(CODE_NAMESPACE), "");
     let mut found = Vec::new();
@@ -66,7 +63,7 @@ fn find_unneeded(point: &ReadPoint) -> Result<(Vec<UnneededCode>, Drones), State
     Ok((found, drones))
 }
 
-async fn release(app: &App, code: &UnneededCode, drones: &Drones) -> Result<(), Failure> {
+async fn release(app: &App, code: &UnneededCode, drones: &DroneRows) -> Result<(), Failure> {
     let UnneededCode { template, store, epoch } = code;
     // Skip the proposal if no drone could delete the code, since each attempt costs a log entry.
     let Ok(drones) = StoreDrones::of(app, store, drones.clone()) else { return Ok(()) };

@@ -183,7 +183,7 @@ impl Plan {
     }
 
     fn topic(&self) -> Topic {
-        Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
+        Topic::key(self.key.as_name())
     }
 
     /// Returns true if a backend started by this connect would have files.

@@ -12,7 +12,7 @@ use super::launch_needs::LaunchNeeds;
 use super::reserved::Reserved;
 use super::shortage::Shortage;
 use holdfast_api::{KeyConfig, Labels};
-use holdfast_state::backends::{Demand, DroneReads, DroneRecord, Launch, is_eligible};
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, DroneRows, Launch, is_eligible};
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::CodeReads;
 use holdfast_state::kept::{KeptReads, StartQueue};
@@ -180,7 +180,7 @@ impl DroneList {
         Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
     }
 
-    fn add_all(&mut self, drones: Vec<(DroneId, DroneRecord)>, now_ms: u64, demand: &Demand) {
+    fn add_all(&mut self, drones: DroneRows, now_ms: u64, demand: &Demand) {
         self.clocks = ClockCensus::of(drones.iter().map(|(_, drone)| drone), now_ms, demand);
         for (id, drone) in drones {
             self.add(id, drone, now_ms, demand);
@@ -362,16 +362,10 @@ impl<'a> SuitableDrones<'a> {
         Some((presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id), rank))
     }
 
-    /// Picks up to [`CANDIDATES_MAX`] drones of the best available rank. With `own_term`, requires a
+    /// Picks up to [`CANDIDATES_MAX`] drones of the best available rank. With `term`, requires a
     /// heartbeat in that term or later, as `apply` does after a long time without a leader.
-    pub fn pick(
-        &self,
-        cluster: &str,
-        pool: &str,
-        own_term: Option<u64>,
-        rng: &mut impl RngExt,
-    ) -> Vec<DroneId> {
-        self.pick_present(cluster, pool, own_term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
+    pub fn pick(&self, cluster: &str, pool: &str, term: Option<u64>, rng: &mut impl RngExt) -> Vec<DroneId> {
+        self.pick_present(cluster, pool, term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }
 
     /// Like [`Self::pick`], but uses silent or disconnected drones only as a last resort.

@@ -9,9 +9,8 @@ use holdfast_api::files_record::SaveFormat;
 use holdfast_api::files_socket::{FilesFailure, FilesJob};
 use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ApiErrorKind, KeyConfig};
-use holdfast_state::backends::DroneRecord;
+use holdfast_state::backends::{DroneRecord, DroneRows};
 use holdfast_state::files::FileReads;
-use holdfast_types::DroneId;
 use rand::seq::SliceRandom;
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -31,7 +30,7 @@ pub struct StoreDrones(Vec<DroneRecord>);
 
 impl StoreDrones {
     /// Selects and ranks the `drones` that use `store`. They come from [`super::status::store_drones`].
-    pub fn of(app: &App, store: &str, mut drones: Vec<(DroneId, DroneRecord)>) -> Result<Self, Failure> {
+    pub fn of(app: &App, store: &str, mut drones: DroneRows) -> Result<Self, Failure> {
         drones.retain(|(_, drone)| drone.scheduling().condition.files_store() == Some(store));
         if drones.is_empty() {
             return Err(Failure::files_unavailable(format!(

@@ -6,7 +6,7 @@ use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
 use holdfast_keys::{KeyHolder, KeyReads};
-use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord, DroneRows};
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
 use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
@@ -213,10 +213,7 @@ pub fn unsaved_on<R: ReadState>(
 }
 
 /// Returns the drones that offer a store and have a recent heartbeat, with their ids.
-pub fn store_drones<R: ReadState>(
-    view: &View<R>,
-    now_ms: u64,
-) -> Result<Vec<(DroneId, DroneRecord)>, StateError> {
+pub fn store_drones<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<DroneRows, StateError> {
     let mut found = Vec::new();
     let Some(demand) = view.demand()? else { return Ok(found) };
     view.each_recent_drone(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {

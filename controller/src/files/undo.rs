@@ -10,18 +10,15 @@ use crate::error::Failure;
 use futures::future::join_all;
 use holdfast_api::files_socket::FilesJob;
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::DroneRecord;
+use holdfast_state::backends::DroneRows;
 use holdfast_state::files::{DueUndo, FileReads, UndoReads};
 use holdfast_tables::StateError;
-use holdfast_types::DroneId;
 use std::time::Duration;
 use tokio::time::sleep;
 
 const POLL: Duration = Duration::from_millis(200);
 /// Delay after a failed restore.
 const RETRY: Duration = Duration::from_secs(2);
-
-type Drones = Vec<(DroneId, DroneRecord)>;
 
 /// Runs the rollbacks that are due while this controller is the leader.
 pub async fn undo_trials(app: App) {
@@ -47,13 +44,13 @@ pub async fn undo_trials(app: App) {
 fn read_due(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
     start: &[u8],
-) -> Result<(Vec<DueUndo>, Drones, Vec<u8>), StateError> {
+) -> Result<(Vec<DueUndo>, DroneRows, Vec<u8>), StateError> {
     let (undos, next) = view.due_undos(start, *now_ms)?;
     let drones = if undos.is_empty() { Vec::new() } else { store_drones(view, *now_ms)? };
     Ok((undos, drones, next))
 }
 
-async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
+async fn attempt(app: &App, undo: &DueUndo, drones: &DroneRows) {
     let DueUndo { key, save, store, .. } = undo;
     // Return without the retry delay if no drone uses the key's store yet. A later poll tries again.
     if !drones.iter().any(|(_, drone)| drone.scheduling().condition.files_store() == Some(store)) {
@@ -70,7 +67,7 @@ async fn attempt(app: &App, undo: &DueUndo, drones: &Drones) {
     }
 }
 
-async fn restore(app: &App, undo: &DueUndo, drones: &Drones) -> Result<(), Failure> {
+async fn restore(app: &App, undo: &DueUndo, drones: &DroneRows) -> Result<(), Failure> {
     let home = app.store.local().view.files(&undo.key)?.and_then(|record| record.home);
     let job = FilesJob::Restore { key: undo.key.clone(), token: undo.token, save: Some(undo.save) };
     StoreDrones::of(app, &undo.store, drones.clone())?.reading(app, &undo.key)?.run(app, &job).await?;

@@ -71,10 +71,8 @@ pub fn key_event(record: KeyEventRecord) -> FeedEvent {
     FeedEvent::Key(event)
 }
 
-pub fn renewal_event(
-    renewal: &Renewal,
-    (namespace, name, token): (String, String, FencingToken),
-) -> FeedEvent {
+pub fn renewal_event(renewal: &Renewal, key: (String, String, FencingToken)) -> FeedEvent {
+    let (namespace, name, token) = key;
     FeedEvent::Key(KeyEvent {
         kind: KeyEventKind::Renewed,
         id: None,

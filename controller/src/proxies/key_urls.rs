@@ -128,9 +128,7 @@ async fn follow(
         Ok(token) => token,
         Err(reason) => return Ok(Found::Route(Err(reason))),
     };
-    let namespace = token.key.namespace.clone();
-    let name = token.key.name.clone();
-    let mut freed = app.wakeups.subscribe(Topic::Key { namespace, name });
+    let mut freed = app.wakeups.subscribe(Topic::key(token.key.as_name()));
     let mut awaited: Option<(String, Subscription)> = None;
     let mut point = match search.ends_at {
         Some(_) => app.store.local(),

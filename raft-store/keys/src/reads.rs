@@ -72,9 +72,8 @@ pub impl<R: ReadState> View<R> {
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
             let (indexed_at_ms, pair) = row_keys::split_timed(&entry)?;
             let (namespace, name) = row_keys::split_pair(pair)?;
-            let namespace = namespace.to_owned();
-            let name = name.to_owned();
-            Some(SweepKey { indexed_at_ms, namespace, name, token: row_keys::split_token(&token)? })
+            let token = row_keys::split_token(&token)?;
+            Some(SweepKey { indexed_at_ms, namespace: namespace.to_owned(), name: name.to_owned(), token })
         };
         rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()
     }

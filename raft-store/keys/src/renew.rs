@@ -190,7 +190,7 @@ fn renew_by_records<P: Platform>(
     };
     let found = page.find(id);
     let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
-    if !is_held_by(cx, item, key.token, expires_at_ms) {
+    if !is_held_by(item, key.token, expires_at_ms, cx.now_ms) {
         return Ok(RenewOutcome::NotHolder);
     }
     if key.is_stopped {
@@ -235,7 +235,7 @@ fn renew_paged(
     own_ttl_ms: Option<u64>,
 ) -> RenewOutcome {
     let lease = &formed.or_ttl(own_ttl_ms);
-    if !is_held_by(cx, item, paged.token, paged.expires_at_ms) {
+    if !is_held_by(item, paged.token, paged.expires_at_ms, cx.now_ms) {
         return RenewOutcome::NotHolder;
     }
     if cx.superseded_by.is_some() {
@@ -257,13 +257,8 @@ fn renew_paged(
 }
 
 /// Returns whether the key is unexpired and matches the renewal's fencing token, if it has one.
-fn is_held_by(
-    cx: &EntryContext<impl Platform>,
-    item: &RenewKey,
-    token: FencingToken,
-    expires_at_ms: u64,
-) -> bool {
-    item.token.is_none_or(|named| named == token) && expires_at_ms > cx.now_ms
+fn is_held_by(item: &RenewKey, token: FencingToken, expires_at_ms: u64, now_ms: u64) -> bool {
+    item.token.is_none_or(|named| named == token) && expires_at_ms > now_ms
 }
 
 fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {

@@ -20,7 +20,7 @@ use holdfast_api::http::{
 };
 use holdfast_api::names::{check_cluster, check_drone_name};
 use holdfast_api::schemas::ClusterName;
-use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
+use holdfast_state::backends::{Demand, DroneReads, DroneRecord, DroneRows, is_eligible};
 use holdfast_state::entry::{Drained, Refusal};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
@@ -33,8 +33,6 @@ use utoipa::PartialSchema;
 const SCAN_DRONES: usize = 1000;
 /// Maximum drones scanned for one page that is filtered by cluster.
 const PAGE_READS_MAX: usize = 10_000;
-
-type Rows = Vec<(DroneId, DroneRecord)>;
 
 /// Returns true if the drone could get backends if it were not draining.
 fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
@@ -112,7 +110,7 @@ fn page<R: ReadState>(
     mut after: DroneId,
     limit: usize,
     reads_max: usize,
-) -> Result<(Rows, Option<DroneId>), Failure> {
+) -> Result<(DroneRows, Option<DroneId>), Failure> {
     let mut found = Vec::new();
     let mut reads = 0;
     loop {

@@ -52,9 +52,8 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn save(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, give_to, .. } =
+    let (key, FilesRequest { checkpoint, give_to, .. }) =
         super::read_request(&write, &["checkpoint", "give_to"])?;
-    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &key).await?;
     match (checkpoint, give_to) {
         (Some(_), Some(_)) => Err(Failure::invalid("give_to", "cannot be given together with checkpoint")),
@@ -120,8 +119,7 @@ async fn keep_head(app: &App, key: &KeyConfig) -> Result<(), Failure> {
 }
 
 async fn forget(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, checkpoint, .. } = super::read_request(&write, &["checkpoint"])?;
-    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
+    let (key, FilesRequest { checkpoint, .. }) = super::read_request(&write, &["checkpoint"])?;
     check_access(&app, &caller, &key).await?;
     let checkpoint = checkpoint.ok_or_else(|| Failure::invalid("checkpoint", "is missing"))?;
     // Also accept a save id, since a save that was requested without a name is kept under its id.

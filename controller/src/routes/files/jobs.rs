@@ -29,9 +29,9 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_api::schemas::text;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_raft_store::ReadPoint;
-use holdfast_state::backends::DroneRecord;
+use holdfast_state::backends::DroneRows;
 use holdfast_state::files::FileReads;
-use holdfast_types::{DroneId, FencingToken, KeyName};
+use holdfast_types::{FencingToken, KeyName};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -103,7 +103,7 @@ pub(super) async fn find_store(
     app: &App,
     key: Option<&KeyConfig>,
     named: Option<&str>,
-) -> Result<(FilesStoreInfo, Vec<(DroneId, DroneRecord)>), Failure> {
+) -> Result<(FilesStoreInfo, DroneRows), Failure> {
     named.iter().try_for_each(|url| check_store("store", url))?;
     let ReadPoint { view, now_ms, .. } = app.read(Consistency::Linearizable).await?;
     let record = key.map(|key| view.files(key)).transpose()?.flatten();
@@ -214,9 +214,8 @@ async fn replace_by_drone(
     write: Write,
     kind: SaveKind,
 ) -> Result<Json<FilesInfo>, Failure> {
-    let FilesRequest { name, namespace, save, store, checkpoint, at, restart, .. } =
+    let (key, FilesRequest { save, store, checkpoint, at, restart, .. }) =
         super::read_request(&write, &["save", "store", "checkpoint", "at", "restart"])?;
-    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
     check_access(&app, &caller, &key).await?;
     let choice = SaveChoice::of(save, checkpoint, at)?;
     if kind == SaveKind::Delete && restart {
@@ -270,9 +269,7 @@ pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
 }
 
 async fn import(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<FilesImport>, Failure> {
-    let FilesRequest { name, namespace, store, restart, .. } =
-        super::read_request(&write, &["store", "restart"])?;
-    let key = key_of(KeyName { namespace: &namespace, name: &name })?;
+    let (key, FilesRequest { store, restart, .. }) = super::read_request(&write, &["store", "restart"])?;
     let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
     let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
     let cluster_id = app.cluster().await?.cluster_id.clone();

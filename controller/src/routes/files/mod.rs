@@ -15,7 +15,7 @@ use crate::http::endpoints::Users;
 use crate::http::operation::{Operation, Route};
 use crate::http::prefix_search::{files_page, row_range};
 use crate::http::responses::scan;
-use crate::routes::keys::{named_key, namespace_in_query};
+use crate::routes::keys::{key_of, named_key, namespace_in_query};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::code::{CODE_NAMESPACE, code_key, is_code_key};
@@ -26,12 +26,13 @@ use holdfast_api::schemas::of_type;
 use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::files::FileReads;
+use holdfast_types::KeyName;
 use utoipa::openapi::Type;
 
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
 
-/// Parses a `FilesRequest`, which several routes share, and rejects optional fields not in `takes`.
-fn read_request(write: &Write, takes: &[&str]) -> Result<FilesRequest, Failure> {
+/// Parses a `FilesRequest`, which several routes share, and its key. Rejects optional fields not in `takes`.
+fn read_request(write: &Write, takes: &[&str]) -> Result<(KeyConfig, FilesRequest), Failure> {
     let request: FilesRequest = write.json()?;
     let given = [
         ("save", request.save.is_some()),
@@ -43,7 +44,7 @@ fn read_request(write: &Write, takes: &[&str]) -> Result<FilesRequest, Failure> 
     ];
     match given.into_iter().find(|(field, is_given)| *is_given && !takes.contains(field)) {
         Some((field, _)) => Err(Failure::invalid(field, "is not a field of this request")),
-        None => Ok(request),
+        None => Ok((key_of(KeyName { namespace: &request.namespace, name: &request.name })?, request)),
     }
 }
 

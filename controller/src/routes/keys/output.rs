@@ -89,12 +89,7 @@ fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<DroneId, DroneRecord>, Fa
     Ok(drones)
 }
 
-async fn search_drone(
-    reader: &DroneReader,
-    id: DroneId,
-    drone: DroneRecord,
-    scope: &ArchiveScope,
-) -> KeyOutputs {
+async fn search(reader: &DroneReader, id: DroneId, drone: DroneRecord, scope: &ArchiveScope) -> KeyOutputs {
     let Some(lines) = reader.lines(&drone, TextSource::ArchiveIndex(scope.clone())).await else {
         return KeyOutputs { outputs: Vec::new(), unsearched_drones: 1 };
     };
@@ -127,7 +122,7 @@ async fn list(reader: DroneReader, query: QueryArgs) -> Result<Json<KeyOutputs>,
     let mut members = BTreeMap::<u64, usize>::new();
     for (id, drone) in drones {
         if drone.session.controller == reader.app.store.id() {
-            own.push(search_drone(&reader, id, drone, &scope));
+            own.push(search(&reader, id, drone, &scope));
         } else if let Some(member) = reader.member_to_ask(&drone) {
             *members.entry(member).or_default() += 1;
         }

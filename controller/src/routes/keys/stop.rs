@@ -93,9 +93,8 @@ async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bo
 
 /// Waits until `held` no longer holds its key. Local reads suffice, since this replica has seen it held.
 async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
-    let LockToken { namespace, name, token } = held;
-    let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
-    while app.store.local().view.key(held.as_name())?.is_some_and(|key| key.token == *token) {
+    let mut freed = app.wakeups.subscribe(Topic::key(held.as_name()));
+    while app.store.local().view.key(held.as_name())?.is_some_and(|key| key.token == held.token) {
         tokio::select! {
             () = freed.changed() => {}
             () = sleep_until(deadline) => {

@@ -56,8 +56,7 @@ pub async fn wait_here(
     let key = attempt.key.clone();
     let proposal = attempt.proposal.clone();
     let ticket = app.turns.join(&key, wait.began_us());
-    let mut freed =
-        app.wakeups.subscribe(Topic::Key { namespace: key.namespace.clone(), name: key.name.clone() });
+    let mut freed = app.wakeups.subscribe(Topic::key(key.as_name()));
     let mut until = pin!(until);
     // After a refusal, wait until the key changes. Between two backends, a kept-running key looks free
     // although claims on it are refused.

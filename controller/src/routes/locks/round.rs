@@ -51,9 +51,8 @@ async fn renew_round(
     keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
     keys.dedup();
     let tokens = Vec::from_iter(keys.iter().map(|key| key.token));
-    let keys = Vec::from_iter(
-        keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(FencingToken(key.token)) }),
-    );
+    let keys = keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(FencingToken(key.token)) });
+    let keys = Vec::from_iter(keys);
     let mut outcomes = renew_together(&app, &client, &Vec::from_iter(&keys)).await?;
 
     let of_other_rounds = Vec::from_iter((0..keys.len()).filter(|at| outcomes[*at] == RenewOutcome::Unknown));

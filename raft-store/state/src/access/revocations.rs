@@ -99,14 +99,11 @@ pub(crate) fn sweep_key_revocations(cx: &mut Context) -> Result<(), StateError> 
         else {
             return Err(damaged("an entry of key_revocation_ends"));
         };
+        let held = cx.view().key_row(KeyName { namespace, name })?;
         // Keep the revocation while a backend that predates it holds the key: a connection token can be valid
         // for a year, and a connection can stay open indefinitely. Neither outlives its backend, and a
         // revoked token cannot reach a backend that started after the revocation.
-        if cx
-            .view()
-            .key_row(KeyName { namespace, name })?
-            .is_some_and(|key| key.token.index() < revocation.index)
-        {
+        if held.is_some_and(|key| key.token.index() < revocation.index) {
             put_key_revocation(cx, row.into_bytes(), revocation);
         } else {
             return_revocation_quota(cx, revocation.issuer.as_deref())?;

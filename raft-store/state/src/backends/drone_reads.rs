@@ -12,6 +12,8 @@ use holdfast_types::{DroneId, FencingToken};
 /// The page size for scanning a drone's backends. It is small because most callers stop at the first.
 const DRONE_BACKENDS_PER_SCAN: usize = 8;
 
+pub type DroneRows = Vec<(DroneId, DroneRecord)>;
+
 #[ext(DroneReads)]
 pub impl<R: ReadState> View<R> {
     fn drone(&self, id: DroneId) -> Result<Option<DroneRecord>, StateError> {
@@ -44,7 +46,7 @@ pub impl<R: ReadState> View<R> {
         self.records(Table::LostDrones, &[], None, limit, Ok)
     }
 
-    fn drones(&self, after: DroneId, limit: usize) -> Result<Vec<(DroneId, DroneRecord)>, StateError> {
+    fn drones(&self, after: DroneId, limit: usize) -> Result<DroneRows, StateError> {
         let id = |key: Vec<u8>| row_keys::split_drone(&key).ok_or_else(|| damaged("a drone's key"));
         self.records(Table::Drones, &row_keys::drone(DroneId(after.0.saturating_add(1))), None, limit, id)
     }

@@ -20,7 +20,7 @@ mod writes;
 
 pub use action_record::{ActionRecord, PendingAction, SpawnTarget};
 pub use commands::Spawn;
-pub use drone_reads::DroneReads;
+pub use drone_reads::{DroneReads, DroneRows};
 pub use drone_record::{DroneRecord, DroneSession, HeartbeatRecord, LostDroneRecord};
 pub use due_actions::{ActionReads, DueAction};
 pub use eligible::{Demand, is_eligible};

@@ -49,14 +49,9 @@ pub(crate) fn index_drone(cx: &mut Context, id: DroneId, record: &mut DroneRecor
     cx.reindex(Table::DronesHeard, &row_keys::drone(id), from_ms, Some(cx.now_ms));
 }
 
-pub(crate) fn put_action(
-    cx: &mut Context,
-    drone_id: DroneId,
-    (index, sub): (u64, u32),
-    record: &ActionRecord,
-) {
-    cx.put(Table::Actions, row_keys::action(drone_id, index, sub), record);
-    actions_changed(cx, drone_id);
+pub(crate) fn put_action(cx: &mut Context, drone: DroneId, (index, sub): (u64, u32), record: &ActionRecord) {
+    cx.put(Table::Actions, row_keys::action(drone, index, sub), record);
+    actions_changed(cx, drone);
 }
 
 /// Deletes an action if it exists. Wakes no session, since there is nothing new to send.

@@ -25,9 +25,7 @@ pub(crate) fn apply_listed(cx: &mut Context, listed: &Listed) -> Result<(), Stat
     for id in &listed.received {
         let backend = cx.view().backend(id)?.filter(|backend| backend.drone.id == drone_id);
         // Keep a spawn that was queued during this session, since it has not been delivered yet.
-        if let Some(backend) =
-            backend.filter(|backend| backend.token.index() < drone.session.registered_index)
-        {
+        if let Some(backend) = backend.filter(|it| it.token.index() < drone.session.registered_index) {
             delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
         }
     }

@@ -56,12 +56,8 @@ impl RenewalPlan {
         plan
     }
 
-    pub fn new<R: ReadState>(
-        view: &View<R>,
-        drone_id: DroneId,
-        keys: &[&RenewKey],
-    ) -> Result<Self, StateError> {
-        Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
+    pub fn new<R: ReadState>(view: &View<R>, id: DroneId, keys: &[&RenewKey]) -> Result<Self, StateError> {
+        Self::empty(id, keys).in_rounds(view, id.into(), keys)
     }
 
     /// Returns the commands to propose next, in order. Each is safe to apply twice.
