@@ -9,8 +9,7 @@ use crate::starts::{PlacedStart, Placer};
 use holdfast_state::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, Start};
-use holdfast_tables::StateError;
-use holdfast_types::DroneId;
+use holdfast_tables::{DroneId, StateError};
 use serde_json::Value;
 use std::time::Duration;
 

@@ -4,8 +4,7 @@ use crate::context::EntryContext;
 use crate::outcome::{KeyNotice, Renewal, RenewedKey};
 use crate::platform::Platform;
 use crate::record::KeyRecord;
-use holdfast_tables::{Table, row_keys};
-use holdfast_types::KeyName;
+use holdfast_tables::{KeyName, Table, row_keys};
 
 pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, key: KeyName, record: &KeyRecord) {
     cx.put(Table::Keys, row_keys::key(key), record);

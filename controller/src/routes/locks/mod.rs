@@ -35,9 +35,8 @@ use holdfast_state::entry::{Refusal, WasHeld};
 use holdfast_state::files::FileReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
-use holdfast_tables::ClusterRecord;
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
-use holdfast_types::{FencingToken, KeyName};
+use holdfast_tables::{ClusterRecord, FencingToken, KeyName};
 use queue::{LockWait, looks_held};
 use std::time::Duration;
 

@@ -46,7 +46,7 @@ pub impl<R: ReadState> View<R> {
         self.read(Table::UnsavedAlarms, &row_keys::key(key))
     }
 
-    /// Returns up to `limit` rows of `unsaved_alarms` after the [`holdfast_tables::row_keys::pair`] `after`.
+    /// Returns up to `limit` rows of `unsaved_alarms` after the [`holdfast_tables::row_keys::key`] `after`.
     fn unsaved_alarms(
         &self,
         after: &[u8],

@@ -14,7 +14,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns up to `limit` files records in `start..end`. The bounds are
-    /// [`holdfast_tables::row_keys::pair`]s.
+    /// [`holdfast_tables::row_keys::key`]s.
     fn files_from(
         &self,
         start: &[u8],

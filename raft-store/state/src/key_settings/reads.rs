@@ -20,7 +20,7 @@ pub impl<R: ReadState> View<R> {
         self.count(Table::SettingsBytes, row, "the size of keys' settings")
     }
 
-    /// Returns up to `limit` known keys whose [`holdfast_tables::row_keys::pair`] is in `start..end`.
+    /// Returns up to `limit` known keys whose [`holdfast_tables::row_keys::key`] is in `start..end`.
     /// Includes free keys, and keys whose files were deleted.
     fn known_keys(
         &self,

@@ -15,8 +15,7 @@ use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
 };
-use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::DroneId;
+use holdfast_tables::{DroneId, ReadState, StateError, View};
 
 /// Maximum number of keys in one command. That many fill a log entry, which other drones must wait behind.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
