@@ -4,7 +4,7 @@ use holdfast_api::{KeyConfig, StartCause};
 use holdfast_state::backends::{
     BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord, Workload,
 };
-use holdfast_tables::ClusterRecord;
+use holdfast_tables::{ClusterRecord, DroneId, FencingToken};
 
 /// A cluster with the default lease.
 pub fn cluster() -> ClusterRecord {
@@ -70,8 +70,8 @@ pub fn start(cause: StartCause) -> StartRecord {
 pub fn backend() -> BackendRecord {
     BackendRecord {
         key: KeyConfig { name: "k".into(), ..KeyConfig::default() },
-        drone: BackendDrone { id: 1, data_id: Some("m".into()), ..BackendDrone::default() },
-        token: 9,
+        drone: BackendDrone { id: DroneId(1), data_id: Some("m".into()), ..BackendDrone::default() },
+        token: FencingToken(9),
         ..BackendRecord::default()
     }
 }

@@ -3,6 +3,7 @@
 use crate::common::{Drone, Server, process};
 use crate::watch::Watch;
 use holdfast_keys::{KeyReads, Round};
+use holdfast_types::{DroneId, KeyName};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -46,13 +47,15 @@ async fn renew(drone: &mut Drone, items: &[Value]) -> Vec<String> {
 }
 
 fn round(server: &Server) -> Round {
-    let rounds = server.store.local().view.rounds(1).unwrap().rounds;
+    let rounds = server.store.local().view.rounds(DroneId(1)).unwrap().rounds;
     assert_eq!(rounds.len(), 1, "{rounds:?}");
     rounds[0]
 }
 
 fn expiries(server: &Server) -> [u64; 3] {
-    KEYS.map(|name| server.store.local().view.key("", name).unwrap().unwrap().expires_at_ms)
+    KEYS.map(|name| {
+        server.store.local().view.key(KeyName { namespace: "", name }).unwrap().unwrap().expires_at_ms
+    })
 }
 
 #[tokio::test]

@@ -21,7 +21,8 @@ use holdfast_state::templates::{Template, TemplateCounts, TemplateReads, Trial, 
 use holdfast_tables::{ReadState, Table};
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig, SecretText,
+    AccessGrant, AccessRole, BackendStatus, DroneCondition, DroneId, FencingToken, FilesCondition, KeyConfig,
+    KeyName, SecretText,
 };
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -67,7 +68,7 @@ pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
 }
 
 /// A cluster of one member and the id of its drone, whose session is `s1`.
-async fn single() -> (Cluster, i32) {
+async fn single() -> (Cluster, DroneId) {
     let mut cluster = Cluster::plan_members(1, 10_000);
     cluster.form().await;
     let drone_id = drone(cluster.store(1), "s1").await;
@@ -226,7 +227,7 @@ async fn a_restored_cluster_waits_one_expiry_and_continues_above_old_tokens() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
     assert!(began.elapsed() >= Duration::from_millis(3_500), "{:?}", began.elapsed());
-    assert!(taken.token > later.token && taken.token > backup.index + INDEX_JUMP);
+    assert!(taken.token > later.token && taken.token > FencingToken(backup.index + INDEX_JUMP));
     // A backend's id is never used again, also after a restore.
     let again = propose(new.store(2), acquire("k0", "ba-k0", drone_id, 10)).await.outcome;
     assert_eq!(again, Outcome::Refused(Refusal::BackendIdUsed("ba-k0".into())));
@@ -397,7 +398,7 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     );
     assert_eq!(view().template("t").unwrap(), Some(stored));
     assert_eq!(view().access_token("hash").unwrap().unwrap().templates, Some(vec!["t".into()]));
-    assert!(view().key_rules("", "not-kept").unwrap().is_suspended);
+    assert!(view().key_rules(KeyName { namespace: "", name: "not-kept" }).unwrap().is_suspended);
     let revocations = view().0.scan(Table::KeyRevocations, &[], None, 1).unwrap();
     assert!(revocations.is_empty(), "a row that the counts do not have");
     let early = propose(new.store(1), start("held", "ba-3")).await.outcome;
@@ -432,7 +433,9 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
     };
     take(old.store(1), drone_id, "s1", Command::Start(Box::new(start))).await;
     let names = ["free", "held", "waiting"];
-    let alarms = |store: &Store| names.map(|name| store.local().view.alarm("", name).unwrap().unwrap());
+    let alarms = |store: &Store| {
+        names.map(|name| store.local().view.alarm(KeyName { namespace: "", name }).unwrap().unwrap())
+    };
     let stored = alarms(old.store(1));
     let file = back_up_and_stop(&mut old).await;
 

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use holdfast_api::http::{ConnectResponse, KeyPage};
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect::{self, Inspected};
+use holdfast_tables::{FencingToken, KeyName};
 use holdfast_tests::harness::{
     Cluster, FileSystem, LONG, PowerCut, Process, copy_dir, files_below, lacks_machines, seed, target_tmp,
     wait_until,
@@ -193,8 +194,8 @@ fn acknowledged(journal: &Journal) -> Vec<(usize, Acknowledged)> {
 fn holds(replica: &Inspected, wanted: &Acknowledged) -> (bool, u64) {
     let in_log = replica.acquisition(wanted.token).unwrap().filter(|(_, key)| key.name == wanted.key);
     let in_state = || {
-        let key = replica.view().key("", &wanted.key).unwrap();
-        key.is_some_and(|key| key.token == wanted.token)
+        let key = replica.view().key(KeyName { namespace: "", name: &wanted.key }).unwrap();
+        key.is_some_and(|key| key.token == FencingToken(wanted.token))
     };
     (in_log.is_some() || in_state(), in_log.map_or(0, |(term, _)| term))
 }

@@ -21,7 +21,7 @@ use holdfast_state::backends::DroneReads;
 use holdfast_state::entry::{FilesVerdict, Outcome};
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand, ReplicasCommand};
 use holdfast_state::log::Command;
-use holdfast_tables::StateError;
+use holdfast_tables::{DroneId, StateError};
 use rand::seq::SliceRandom;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -37,7 +37,7 @@ static SCANS: Semaphore = Semaphore::const_new(2);
 #[derive(Clone)]
 pub struct QueryingDrone {
     pub app: App,
-    pub drone_id: i32,
+    pub drone_id: DroneId,
     pub data_id: String,
     pub store: String,
     pub is_admin: bool,
@@ -149,7 +149,7 @@ impl QueryingDrone {
         let Some(store) = store.filter(|store| store.epoch == epoch) else {
             return Ok(Some((Verdict::Changed, record)));
         };
-        let holder = view.key(&key.namespace, &key.name).map_err(failed)?.map(|held| held.holder);
+        let holder = view.key(key.as_name()).map_err(failed)?.map(|held| held.holder);
         let sender = Sender {
             data_id: &self.data_id,
             holds_key: matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == self.drone_id),

@@ -6,12 +6,12 @@ use holdfast_api::files_record::{
     FilesRecord, HomeState, SaveProblemKind, WATCHED_ENTRIES_MIN, is_cluster_store,
 };
 use holdfast_keys::{KeyHolder, KeyReads};
-use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord, DroneRows};
 use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
 use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
 use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::{DroneId, ReadState, StateError, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of keys with open files that a health check or a metrics scrape reads. Also caps the count
@@ -27,7 +27,7 @@ pub fn held_by<R: ReadState>(
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
     match view.held_key(key, now_ms)? {
-        Some(held) => Ok(Some(held.token)),
+        Some(held) => Ok(Some(held.token.0)),
         None => view.restoring_token(key, now_ms),
     }
 }
@@ -191,7 +191,7 @@ pub fn needs_operator<R: ReadState>(
 /// so that a drain does not wait for them.
 pub fn unsaved_on<R: ReadState>(
     view: &View<R>,
-    (id, drone): (i32, &DroneRecord),
+    (id, drone): (DroneId, &DroneRecord),
     now_ms: u64,
 ) -> Result<Option<u64>, StateError> {
     let Some(data_id) = &drone.data_id else { return Ok(None) };
@@ -199,7 +199,7 @@ pub fn unsaved_on<R: ReadState>(
     for (_, key) in
         view.unsaved_files(Some(data_id), COUNTED_MAX.saturating_add(drone.backend_count as usize))?
     {
-        let holder = view.key(&key.namespace, &key.name)?.map(|held| held.holder);
+        let holder = view.key(key.as_name())?.map(|held| held.holder);
         if !matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == id)
             && let Some(record) = view.files(&key)?.filter(|record| record.is_open_at(data_id))
         {
@@ -212,10 +212,7 @@ pub fn unsaved_on<R: ReadState>(
 }
 
 /// Returns the drones that offer a store and have a recent heartbeat, with their ids.
-pub fn store_drones<R: ReadState>(
-    view: &View<R>,
-    now_ms: u64,
-) -> Result<Vec<(i32, DroneRecord)>, StateError> {
+pub fn store_drones<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<DroneRows, StateError> {
     let mut found = Vec::new();
     let Some(demand) = view.demand()? else { return Ok(found) };
     view.each_recent_drone(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
@@ -249,7 +246,7 @@ pub fn awaited_drones<R: ReadState>(view: &View<R>, store: &str) -> Result<BTree
 /// Lists, by URL, the stores that are on record or offered by one of `drones` (see [`store_drones`]).
 pub fn stores<R: ReadState>(
     view: &View<R>,
-    drones: &[(i32, DroneRecord)],
+    drones: &[(DroneId, DroneRecord)],
 ) -> Result<Vec<FilesStoreInfo>, StateError> {
     let unknown = |url: &str| FilesStoreInfo {
         url: url.to_owned(),

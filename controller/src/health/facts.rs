@@ -16,7 +16,7 @@ use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRec
 use holdfast_state::files::{CodeReads, FileReads};
 use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unproven, VersionReads};
-use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_tables::{DroneId, ReadState, StateError, View, row_keys};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many failures in a row make the health check report a key.
@@ -41,7 +41,7 @@ pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 pub struct Fleet {
     pub now_ms: u64,
     /// The drones by id, each with its [`drone_state`].
-    pub drones: BTreeMap<i32, (&'static str, DroneRecord)>,
+    pub drones: BTreeMap<DroneId, (&'static str, DroneRecord)>,
     pub clocks: ClockCensus,
     pub templates: Vec<TemplateNeeds>,
     pub down: KeySample,
@@ -179,14 +179,14 @@ impl Fleet {
         let mut page = view.keys_with_rules(&[], SCAN_ROWS)?;
         let mut checked = 0;
         let has_due_alarms = view.alarm_counts()?.rung > 0;
-        while let Some(after) = page.last().map(|(key, _)| row_keys::pair(&key.namespace, &key.name)) {
+        while let Some(after) = page.last().map(|(key, _)| row_keys::key(key.as_name())) {
             if checked >= CHECKED_KEYS_MAX {
                 fleet.has_unchecked_keys = true;
                 break;
             }
             checked += page.len() as u64;
             for (key, rules) in page {
-                if has_due_alarms && let Some(alarm) = view.alarm(&key.namespace, &key.name)? {
+                if has_due_alarms && let Some(alarm) = view.alarm(key.as_name())? {
                     let late_ms = wall_ms.saturating_sub(alarm.at_ms);
                     if alarm.rung_index.is_some() && late_ms > ALARM_DUE_MS_MAX {
                         let state = if rules.is_suspended { ", suspended" } else { "" };
@@ -226,7 +226,7 @@ impl Fleet {
                 continue;
             }
             for key in keys.iter().filter(|key| current.template.serves(&key.namespace)) {
-                let rules = view.key_rules(&key.namespace, &key.name)?;
+                let rules = view.key_rules(key.as_name())?;
                 let may_start = !rules.is_suspended && rules.keep.is_none_or(|keep| keep.template == name);
                 if may_start && view.pin_of(key)?.is_none() {
                     self.outdated
@@ -247,7 +247,7 @@ impl Fleet {
     ) -> Result<(), StateError> {
         let failed = |version, backend_id: String, cause| -> Result<_, StateError> {
             let has_output = match view.backend(&backend_id)? {
-                Some(backend) => backend.token >= view.deleted_at_index(&backend.key)?,
+                Some(backend) => backend.token.index() >= view.deleted_at_index(&backend.key)?,
                 None => false,
             };
             let backend_id = has_output.then_some(backend_id);

@@ -72,7 +72,7 @@ fn why_free<R: ReadState>(
     now_ms: u64,
     key: &KeyConfig,
 ) -> Result<String, StateError> {
-    let rules = view.key_rules(&key.namespace, &key.name)?;
+    let rules = view.key_rules(key.as_name())?;
     if rules.is_suspended {
         return Ok("suspended until `holdfast keys allow-renewal`".to_owned());
     }
@@ -101,7 +101,7 @@ fn why_free<R: ReadState>(
             let by = Starter::Connect { is_generated: false };
             match catch_refusal(view.start_decision(&key, &name, &by, now_ms))? {
                 Ok(StartDecision::Free(record)) => {
-                    let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+                    let presence = DronePresence { now_ms, has_closed: |_| false };
                     let placer =
                         Placer { view, drones, presence: &presence, own_term: None, may_wait: false };
                     match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
@@ -119,7 +119,7 @@ fn why_free<R: ReadState>(
             }
         }
     };
-    if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?
+    if let Some(alarm) = view.unsaved_alarm(key.as_name())?
         && !is_kept
     {
         let waited_s = now_ms.saturating_sub(alarm.since_ms) / 1000;
@@ -144,7 +144,7 @@ fn why_free<R: ReadState>(
             "not started, because its template does not serve its namespace".to_owned()
         }
         _ if is_kept => "free, and due to be started".to_owned(),
-        _ => match view.alarm(&key.namespace, &key.name)? {
+        _ => match view.alarm(key.as_name())? {
             Some(alarm) => format!("free until its alarm at {}, or a request", rfc3339(alarm.at_ms)),
             None => "free until a request asks for it".to_owned(),
         },

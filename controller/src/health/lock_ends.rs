@@ -7,7 +7,7 @@ use holdfast_api::lock::EndedHolder;
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd};
 use holdfast_raft_store::PAUSE_MS_MIN;
-use holdfast_tables::WallClockRecord;
+use holdfast_tables::{FencingToken, WallClockRecord};
 use std::ops::Range;
 
 /// Tolerance for the imprecision of clock offsets and pauses, and for the interval between expiry sweeps.
@@ -16,7 +16,7 @@ const SLACK_MS: u64 = 1_000;
 /// One past holder of a lock. Times are cluster times.
 pub struct EndedLock<'a> {
     holder: &'a str,
-    token: u64,
+    token: FencingToken,
     pub ttl_ms: u64,
     held: Range<u64>,
     end: LockEnd,
@@ -77,7 +77,7 @@ impl EndedLock<'_> {
         };
         EndedHolder {
             holder: self.holder.to_owned(),
-            token: self.token,
+            token: self.token.0,
             acquired_at: self.held.start,
             ended_at: self.held.end,
             end: end.to_owned(),
@@ -125,6 +125,7 @@ impl Outages {
 mod tests {
     use super::*;
     use holdfast_api::http::{LeaderChange, WritePause};
+    use holdfast_types::DroneId;
 
     const BLAMED: &str = "expired, during or just after an outage of the cluster (20 s)";
     const SERVING: &str = "expired; the cluster was serving, so check the holder's machine and network";
@@ -148,7 +149,7 @@ mod tests {
     /// Describes the expiry of a lock that was held during these seconds of cluster time.
     fn expiry(held_s: Range<u64>, ttl_ms: u64, outages: &Outages) -> String {
         let held = held_s.start * 1000..held_s.end * 1000;
-        let lock = EndedLock { holder: "h", token: 1, ttl_ms, held, end: LockEnd::Expired };
+        let lock = EndedLock { holder: "h", token: FencingToken(1), ttl_ms, held, end: LockEnd::Expired };
         lock.shown(outages, &LeaseConfig::of_ttl(ttl_ms)).description
     }
 
@@ -185,7 +186,7 @@ mod tests {
     #[test]
     fn an_end_without_a_holder_is_shown_only_after_the_acquisition_of_a_program() {
         let program = KeyHolder::Program { name: "cron".to_owned(), expiry_ms: 12_000 };
-        let backend = KeyHolder::Backend { id: "ba-1".to_owned(), drone_id: 1 };
+        let backend = KeyHolder::Backend { id: "ba-1".to_owned(), drone_id: DroneId(1) };
         let acquired = |holder| KeyChange::Acquired { tag: String::new(), holder };
         let changes = [
             (3, KeyChange::Released),
@@ -199,10 +200,10 @@ mod tests {
             time_ms: 0,
             namespace: String::new(),
             name: "k".to_owned(),
-            token,
+            token: FencingToken(token),
             change,
         });
         let found = ended_locks(&events).map(|lock| (lock.holder, lock.token, lock.end));
-        assert_eq!(Vec::from_iter(found), [("cron", 2, LockEnd::Expired)]);
+        assert_eq!(Vec::from_iter(found), [("cron", FencingToken(2), LockEnd::Expired)]);
     }
 }

@@ -7,7 +7,7 @@ use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
 use holdfast_keys::{KeyReads, NamedKey};
 use holdfast_state::files::FileReads;
-use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_tables::{KeyName, ReadState, StateError, View, row_keys};
 
 /// Maximum table scans for one page of a prefix search. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;
@@ -60,7 +60,7 @@ pub fn keys_after<R: ReadState>(
     limit: usize,
 ) -> Result<Page<NamedKey>, StateError> {
     let from = cursor.map(|(namespace, name)| (namespace.as_str(), skip(name, prefix)));
-    view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| (*namespace, name.as_str())), limit)
+    view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| KeyName { namespace, name }), limit)
 }
 
 /// Returns a page of keys across namespaces, and its log index. `read` wraps [`keys_after`].
@@ -123,6 +123,7 @@ mod tests {
     use holdfast_keys::{KeyHolder, KeyRecord};
     use holdfast_tables::codec::encode;
     use holdfast_tables::{MemState, Row, Table, Writes};
+    use holdfast_types::FencingToken;
     use std::cell::Cell;
 
     /// A state that counts the rows of its scans.
@@ -166,7 +167,7 @@ mod tests {
         let key = KeyRecord {
             tag: String::new(),
             holder: KeyHolder::Program { name: "p".into(), expiry_ms: 1 },
-            token: 9,
+            token: FencingToken(9),
             allow_renew: true,
             acquired_at_ms: 0,
             expires_at_ms: 1,
@@ -196,7 +197,7 @@ mod tests {
                 |from, limit| {
                     applied.set(applied.get() + u64::from(is_busy));
                     let (mut rows, next) = keys_after(view, None, prefix, from, limit)?;
-                    rows.iter_mut().for_each(|key| key.record.token = applied.get());
+                    rows.iter_mut().for_each(|key| key.record.token = FencingToken(applied.get()));
                     Ok(((rows, next), applied.get()))
                 },
                 cursor.as_ref(),
@@ -204,7 +205,7 @@ mod tests {
             );
             let ((rows, next), index) = page.unwrap();
             assert!(rows.len() <= limit && index == first_seen);
-            assert!(rows.iter().all(|key| key.record.token == index), "a page shows one index");
+            assert!(rows.iter().all(|key| key.record.token == FencingToken(index)), "a page shows one index");
             all.extend(rows.into_iter().map(|key| (key.namespace, key.name)));
             if next.is_none() {
                 return all;

@@ -5,6 +5,7 @@
 
 use super::events::FeedEvent;
 use holdfast_api::watch::KeyPosition;
+use holdfast_types::KeyName;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +24,7 @@ pub struct KeyFilter {
 
 impl KeyFilter {
     pub fn matches(&self, event: &FeedEvent) -> bool {
-        let (namespace, name) = event.key();
+        let KeyName { namespace, name } = event.key();
         self.namespace.as_ref().is_none_or(|own| own == namespace) && name.starts_with(&self.prefix)
     }
 }
@@ -84,7 +85,7 @@ impl Fanout {
         let start = ring.end();
         let mut saved = 0;
         for (number, event) in (start..).zip(events) {
-            let (namespace, name) = event.key();
+            let KeyName { namespace, name } = event.key();
             for namespace in [None, Some(namespace.to_owned())] {
                 let cursors = ring.cursors.get_mut(&namespace).into_iter().flat_map(HashMap::values_mut);
                 for cursor in cursors.filter(|cursor| name.starts_with(&cursor.prefix)) {
@@ -215,6 +216,7 @@ mod tests {
     use crate::key_feed::events::key_event;
     use futures::FutureExt;
     use holdfast_keys::{KeyChange, KeyEventRecord};
+    use holdfast_types::FencingToken;
 
     const CAPACITY: usize = 100;
 
@@ -223,7 +225,14 @@ mod tests {
         let event = |token| {
             let (namespace, name) = (namespace.to_owned(), "key".to_owned());
             let change = KeyChange::Released;
-            key_event(KeyEventRecord { at: (token, 0), time_ms: 0, namespace, name, token, change })
+            key_event(KeyEventRecord {
+                at: (token, 0),
+                time_ms: 0,
+                namespace,
+                name,
+                token: FencingToken(token),
+                change,
+            })
         };
         fanout.push((fanout.end()..).take(count).map(event).collect(), CAPACITY)
     }

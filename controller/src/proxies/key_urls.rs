@@ -27,7 +27,7 @@ use holdfast_state::entry::{Acquisition, Refusal, catch_refusal};
 use holdfast_state::hosts::HostRecord;
 use holdfast_state::starts::{StartDecision, StartReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, TemplateRecord};
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::{DroneId, ReadState, StateError, View};
 use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -93,7 +93,7 @@ enum Next {
     /// Start the key, unless all candidate drones are in `failed_on`: those on which this version failed.
     Start {
         current: Box<TemplateRecord>,
-        failed_on: Vec<i32>,
+        failed_on: Vec<DroneId>,
     },
     Pause(NoRoute),
 }
@@ -126,9 +126,7 @@ async fn follow(
         Ok(token) => token,
         Err(reason) => return Ok(Found::Route(Err(reason))),
     };
-    let namespace = token.key.namespace.clone();
-    let name = token.key.name.clone();
-    let mut freed = app.wakeups.subscribe(Topic::Key { namespace, name });
+    let mut freed = app.wakeups.subscribe(Topic::key(token.key.as_name()));
     let mut awaited: Option<(String, Subscription)> = None;
     let mut point = match search.ends_at {
         Some(_) => app.store.local(),
@@ -249,8 +247,7 @@ fn decide<R: ReadState>(
         Err(refusal) => return nowhere(reason(&refusal)),
     };
     let Template { cluster, key_domain, allowed_origins, .. } = template;
-    let is_keys =
-        |host: HostRecord| host.key.namespace == token.key.namespace && host.key.name == token.key.name;
+    let is_keys = |host: HostRecord| host.key.as_name() == token.key.as_name();
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
@@ -343,7 +340,7 @@ fn is_held_in_cluster<R: ReadState>(
     key: &KeyConfig,
     proxy: &AskingProxy,
 ) -> Result<bool, StateError> {
-    let held = view.key(&key.namespace, &key.name)?;
+    let held = view.key(key.as_name())?;
     let backend = held.as_ref().and_then(|held| held.backend_id()).map_or(Ok(None), |id| view.backend(id))?;
     Ok(backend.is_some_and(|backend| proxy.serves(&backend.cluster)))
 }

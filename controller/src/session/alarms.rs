@@ -17,6 +17,7 @@ use holdfast_raft_store::{Answer, ReadPoint};
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::entry::{Changed, Refusal};
 use holdfast_state::log::Command;
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
@@ -65,7 +66,8 @@ impl Alarms {
         let Numbered { id, body } = self.queued.pop_front_if(|_| !drone.outbox.is_busy())?;
         let waiter = is_wait(&body).then(|| body.backend.clone());
         let AlarmQuery { backend, token, action } = body;
-        let holder = Claimant { app: drone.app.clone(), drone_id: drone.id, backend, token };
+        let holder =
+            Claimant { app: drone.app.clone(), drone_id: drone.id, backend, token: FencingToken(token) };
         let (reply, handle) = abortable(holder.reply(action));
         if let Some(earlier) = waiter.clone().and_then(|backend| self.waits.insert(backend, handle)) {
             earlier.abort();
@@ -95,9 +97,9 @@ fn failed(error: impl Into<Failure>) -> AlarmFailure {
 /// A backend that claims to hold its key.
 struct Claimant {
     app: App,
-    drone_id: i32,
+    drone_id: DroneId,
     backend: String,
-    token: u64,
+    token: FencingToken,
 }
 
 impl Claimant {
@@ -117,7 +119,7 @@ impl Claimant {
     ) -> Result<(KeyConfig, Option<AlarmRecord>), AlarmFailure> {
         let holder = view.holding_backend(self.drone_id, &self.backend, self.token, *now_ms);
         let holder = holder.map_err(failed)?.ok_or(AlarmFailure::NotHolder)?;
-        let alarm = view.alarm(&holder.key.namespace, &holder.key.name).map_err(failed)?;
+        let alarm = view.alarm(holder.key.as_name()).map_err(failed)?;
         let alarm = alarm.filter(|alarm| holder.template_name() == Some(&alarm.template));
         Ok((holder.key, alarm))
     }

@@ -13,7 +13,7 @@ use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::{FromDrone, Listing};
 use holdfast_state::entry::UnexpectedOutcome;
-use holdfast_tables::StateError;
+use holdfast_tables::{DroneId, StateError};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
@@ -138,7 +138,7 @@ async fn find_ports(app: App, ip: IpAddr) -> Result<ListProgress, End> {
 /// idempotent. Any failure ends the session, since the drone sends its list only once per session.
 async fn compare(
     app: App,
-    drone_id: i32,
+    drone_id: DroneId,
     session: String,
     listing: Option<Listing>,
     page: BackendsPage,

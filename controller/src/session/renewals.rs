@@ -21,7 +21,7 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::drones::RENEWALS_PER_ENTRY_MAX;
 use holdfast_state::entry::{Outcome, UnexpectedOutcome};
 use holdfast_state::log::RenewalPlan;
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::{DroneId, FencingToken, ReadState, StateError, View};
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
@@ -46,7 +46,7 @@ pub struct Request {
 
 impl Request {
     pub fn single(request: RenewKeyRequest, received: Instant) -> Self {
-        let key = RenewKey { id: request.backend, token: request.token };
+        let key = RenewKey { id: request.backend, token: request.token.map(FencingToken) };
         Self { local_time_ms: request.local_time, received, single: true, keys: vec![key] }
     }
 
@@ -54,7 +54,7 @@ impl Request {
         let keys = request
             .keys
             .into_iter()
-            .map(|item| RenewKey { id: item.backend, token: Some(item.token) })
+            .map(|item| RenewKey { id: item.backend, token: Some(FencingToken(item.token)) })
             .collect();
         Self { local_time_ms: request.local_time, received, single: false, keys }
     }
@@ -171,7 +171,7 @@ impl Renewals {
 }
 
 /// Renews the keys of `requests`, retrying across changes of leader while the leases can still be saved.
-async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
+async fn propose(app: App, drone_id: DroneId, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
     let left = give_up_at(&requests, &lease).map_or(Duration::MAX, |until| until - Instant::now());
     let answer = within(left, async {
         let keys: Vec<_> = keys(&requests).collect();
@@ -200,7 +200,7 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
 /// Plans how to renew the [`keys`] of `requests`: as a set, or one by one if any is a single-key request.
 pub fn plan(
     view: &View<impl ReadState>,
-    drone_id: i32,
+    drone_id: DroneId,
     requests: &[Request],
 ) -> Result<RenewalPlan, StateError> {
     let keys: Vec<_> = keys(requests).collect();

@@ -27,7 +27,7 @@ use holdfast_state::kept::{KeptReads, StartQueue};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{NeedReads, Start, Starter, VersionChoiceReads};
 use holdfast_state::templates::{Template, TemplateReads, TemplateRecord, VersionReads};
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::{DroneId, ReadState, StateError, View};
 use namespace_turns::{DueRange, NamespaceTurns};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -54,7 +54,7 @@ const IN_FLIGHT_MS_MAX: u64 = 3_000;
 pub struct PlacedStart {
     pub key: KeyConfig,
     pub template: String,
-    pub candidates: Vec<i32>,
+    pub candidates: Vec<DroneId>,
     pub memory_bytes: u64,
     pub trial_version: Option<u64>,
     /// The reason why `candidates` is empty, if it is.
@@ -102,7 +102,7 @@ pub struct Placer<'a, R: ReadState, F> {
     pub may_wait: bool,
 }
 
-impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
+impl<R: ReadState, F: Fn(DroneId) -> bool> Placer<'_, R, F> {
     /// Chooses the template version and the drones for starting a free key. Prefers a version on trial,
     /// provided that a drone can run it now, or will once the final save of the key's files is done.
     pub fn place(
@@ -137,7 +137,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         need.needs_isolation = launch.needs_isolation();
         need.code_store = view.code_store(launch)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
-        let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
+        let is_kept = view.key_rules(key.as_name())?.operators_keep().is_some();
         let wanted =
             WantedStart { key, cluster, pool, labels, launch, own_ttl_ms, is_kept, may_wait: *may_wait };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
@@ -157,15 +157,15 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
 
 /// The namespaces of the starts in flight at each drone.
 #[derive(Default)]
-struct StartsInFlight(BTreeMap<i32, Vec<String>>);
+struct StartsInFlight(BTreeMap<DroneId, Vec<String>>);
 
 impl StartsInFlight {
-    fn add(&mut self, drone: i32, namespace: &str) {
+    fn add(&mut self, drone: DroneId, namespace: &str) {
         self.0.entry(drone).or_default().push(namespace.to_owned());
     }
 
     /// Adds a start if the drone is below its limits, and returns whether it was added.
-    fn admit(&mut self, drone: i32, namespace: &str) -> bool {
+    fn admit(&mut self, drone: DroneId, namespace: &str) -> bool {
         let all = self.0.get(&drone).map_or(&[][..], Vec::as_slice);
         let own = all.iter().filter(|of| *of == namespace).count();
         let has_room = all.len() < STARTS_PER_DRONE_MAX && own < STARTS_PER_NAMESPACE_MAX;
@@ -184,7 +184,7 @@ fn in_flight<R: ReadState>(
 ) -> Result<StartsInFlight, StateError> {
     let mut load = StartsInFlight::default();
     for key in std::mem::take(started) {
-        if let Some(id) = view.key(&key.namespace, &key.name)?.as_ref().and_then(KeyRecord::backend_id)
+        if let Some(id) = view.key(key.as_name())?.as_ref().and_then(KeyRecord::backend_id)
             && let Some(backend) = view.backend(id)?
             && backend.state().status() < BackendStatus::Waiting
             && now_ms.saturating_sub(backend.scheduled_at_ms()) < IN_FLIGHT_MS_MAX
@@ -210,7 +210,7 @@ pub struct StartLoop {
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
-    presence: &DronePresence<impl Fn(i32) -> bool>,
+    presence: &DronePresence<impl Fn(DroneId) -> bool>,
     StartLoop { started, cursors, is_hurried }: &mut StartLoop,
     rng: &mut impl RngExt,
 ) -> Result<Vec<PlacedStart>, StateError> {

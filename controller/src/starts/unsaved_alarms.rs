@@ -11,7 +11,7 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmResults};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
-use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_tables::{FencingToken, ReadState, StateError, View, row_keys};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +31,7 @@ const SAVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Settlement {
     pub key: KeyConfig,
     /// Set if a running backend must save first: its fencing token, and the log index of the alarm's end.
-    pub save: Option<(u64, u64)>,
+    pub save: Option<(FencingToken, u64)>,
 }
 
 impl Settlement {
@@ -59,10 +59,10 @@ pub fn settlements<R: ReadState>(
     }
     let alarms = view.unsaved_alarms(&after, EXAMINED_MAX)?;
     if let Some((last, _)) = alarms.get(EXAMINED_MAX - 1) {
-        *cursor = row_keys::pair(&last.namespace, &last.name);
+        *cursor = row_keys::key(last.as_name());
     }
     for (key, alarm) in alarms {
-        let save = match view.alarm_results(&key.namespace, &key.name, &alarm, now_ms)? {
+        let save = match view.alarm_results(key.as_name(), &alarm, now_ms)? {
             AlarmResults::Settled | AlarmResults::Lost => None,
             AlarmResults::InUse { token } if now_ms.saturating_sub(alarm.since_ms) >= SAVE_DELAY_MS => {
                 Some((token, alarm.index))
@@ -130,6 +130,6 @@ fn save_job(app: &App, Settlement { key, save }: &Settlement) -> Result<Option<R
     let home = view.files(key)?.and_then(|record| record.home);
     let drone = home.map(|home| view.home_drone(&home)).transpose()?.flatten();
     Ok(drone.zip(*save).map(|((_, drone), (token, _))| {
-        RelayedJob::new(&drone, FilesJob::Save { key: key.clone(), token }, SAVE_TIMEOUT)
+        RelayedJob::new(&drone, FilesJob::Save { key: key.clone(), token: token.0 }, SAVE_TIMEOUT)
     }))
 }

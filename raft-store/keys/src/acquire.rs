@@ -9,7 +9,7 @@ use crate::platform::Platform;
 use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::expire;
 use holdfast_tables::{StateError, ensure};
-use holdfast_types::KeyConfig;
+use holdfast_types::{FencingToken, KeyConfig};
 
 /// Gives a key to a new holder, and returns the fencing token. `expired` is the previous holder's record.
 ///
@@ -21,18 +21,18 @@ pub fn hold(
     holder: KeyHolder,
     ttl_ms: u64,
     claim: Option<Claim>,
-) -> Result<u64, StateError> {
-    let token = cx.at.index;
-    ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
+) -> Result<FencingToken, StateError> {
+    let token = FencingToken(cx.at.index);
+    ensure(token.0 <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
     if let Some(expired) = expired {
         ensure(expired.token < token, || {
             format!("token {} of key {:?} is followed by {token}", expired.token, key.name)
         })?;
-        expire(cx, &key.namespace, &key.name, &expired)?;
+        expire(cx, key.as_name(), &expired)?;
     }
     let expires_at_ms = cx.now_ms.saturating_add(ttl_ms);
     let change = KeyChange::Acquired { tag: key.tag.clone(), holder: holder.clone() };
-    record_event(cx, &key.namespace, &key.name, token, change)?;
+    record_event(cx, key.as_name(), token, change)?;
     let record = KeyRecord {
         tag: key.tag.clone(),
         holder,
@@ -46,8 +46,8 @@ pub fn hold(
         is_managed: false,
         is_stopped: false,
     };
-    put_key(cx, &key.namespace, &key.name, &record);
-    index_key(cx, &key.namespace, &key.name, &record);
+    put_key(cx, key.as_name(), &record);
+    index_key(cx, key.as_name(), &record);
     cx.progress.keys_held += 1;
     Ok(token)
 }

@@ -10,7 +10,7 @@ use crate::record::KeyHolder;
 use bincode::{Decode, Encode};
 use easy_ext::ext;
 use holdfast_tables::codec::{OneVersion, decode};
-use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{FencingToken, KeyName, ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::files::Save;
 
 const EVENTS_PER_READ: u64 = 1024;
@@ -27,7 +27,7 @@ pub struct KeyEventRecord {
     pub namespace: String,
     pub name: String,
     /// The fencing token of the holder that the event is about.
-    pub token: u64,
+    pub token: FencingToken,
     pub change: KeyChange,
 }
 
@@ -117,8 +117,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns a key's last `limit` events, newest first. Searches the last `search_max` events of all keys.
     fn last_events_of_key(
         &self,
-        namespace: &str,
-        name: &str,
+        key: KeyName,
         limit: usize,
         search_max: u32,
     ) -> Result<Vec<KeyEventRecord>, StateError> {
@@ -140,7 +139,7 @@ pub impl<R: ReadState> View<R> {
                     return Ok(found);
                 }
                 previous = event.at;
-                if event.namespace == namespace && event.name == name {
+                if event.namespace == key.namespace && event.name == key.name {
                     found.push(event);
                 }
             }
@@ -153,17 +152,16 @@ pub impl<R: ReadState> View<R> {
 /// Appends an event to the ring buffer, and notifies watchers.
 pub fn record_event(
     cx: &mut EntryContext<impl Platform>,
-    namespace: &str,
-    name: &str,
-    token: u64,
+    key: KeyName,
+    token: FencingToken,
     change: KeyChange,
 ) -> Result<(), StateError> {
     let kept = cx.cluster()?.key_events_kept;
     let record = KeyEventRecord {
         at: (cx.at.index, cx.next_event),
         time_ms: cx.now_ms,
-        namespace: namespace.to_owned(),
-        name: name.to_owned(),
+        namespace: key.namespace.to_owned(),
+        name: key.name.to_owned(),
         token,
         change,
     };

@@ -1,7 +1,7 @@
 use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
-use holdfast_tables::appended_field;
+use holdfast_tables::{DroneId, FencingToken, KeyName, appended_field};
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 
@@ -11,7 +11,7 @@ pub struct KeyRecord {
     pub tag: String,
     pub holder: KeyHolder,
     /// The fencing token, which is the log index of the acquisition.
-    pub token: u64,
+    pub token: FencingToken,
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
     /// The lease's expiry. If a [lease page](Self::paged) has it, this is stale on disk and updated on reads.
@@ -41,7 +41,7 @@ pub struct Claim {
 pub enum KeyHolder {
     Backend {
         id: String,
-        drone_id: i32,
+        drone_id: DroneId,
     },
     /// A program that renews the key itself, without a drone.
     Program {
@@ -61,7 +61,7 @@ impl KeyRecord {
     }
 
     /// Returns the renewer and id under which a [`crate::LeasePage`] stores this key's expiry, if one does.
-    pub fn paged<'a>(&'a self, namespace: &'a str, name: &'a str) -> Option<(Renewer<'a>, &'a str)> {
+    pub fn paged<'a>(&'a self, KeyName { namespace, name }: KeyName<'a>) -> Option<(Renewer<'a>, &'a str)> {
         match &self.holder {
             _ if !self.is_paged() => None,
             KeyHolder::Backend { id, drone_id } => Some((Renewer::Drone(*drone_id), id)),

@@ -10,7 +10,7 @@ use holdfast_tables::{
     ChecksumSplit, ChecksumsRecord, ClusterRecord, Head, MemState, Position, ProgressRecord, StateError,
     Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{KeyConfig, LeaseConfig};
+use holdfast_types::{DroneId, FencingToken, KeyConfig, LeaseConfig};
 
 pub const NAMESPACE: &str = "ns";
 pub const EVENTS_KEPT: u32 = 8;
@@ -173,16 +173,20 @@ fn run(cx: &mut Context, command: &Command) -> Result<Reply, StateError> {
 
 fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply, StateError> {
     let key = KeyConfig { namespace: NAMESPACE.to_owned(), name: name.to_owned(), tag: String::new() };
-    let held = |token| LockToken { namespace: NAMESPACE.to_owned(), name: name.to_owned(), token };
+    let held = |token| LockToken {
+        namespace: NAMESPACE.to_owned(),
+        name: name.to_owned(),
+        token: FencingToken(token),
+    };
     let granted = |result: Result<Grant, KeyRefusal>| {
         result.map_or_else(Reply::Refused, |Grant { token, lease }| Reply::Granted {
-            token,
+            token: token.0,
             ttl_ms: lease.expiry_ms,
         })
     };
     Ok(match command {
         KeyCommand::Start { backend, drone, ttl_ms } => {
-            granted(toy_platform::start(cx, key, &backend, drone, ttl_ms)?)
+            granted(toy_platform::start(cx, key, &backend, DroneId(drone), ttl_ms)?)
         }
         KeyCommand::End => Reply::Changed(toy_platform::end(cx, &key)?),
         KeyCommand::Disown => Reply::Changed(toy_platform::disown(cx, &key)?),
@@ -196,14 +200,14 @@ fn run_on_key(cx: &mut Context, name: &str, command: KeyCommand) -> Result<Reply
         KeyCommand::RenewLock(token) => granted(keys::renew_lock(cx, &held(token))?),
         KeyCommand::Unlock(token) => Reply::Changed(keys::unlock(cx, &held(token))?),
         KeyCommand::Stop(token) => Reply::Changed(keys::stop_lock(cx, &held(token))?),
-        KeyCommand::MarkManaged => keys::mark_managed(cx, &key).map(|()| Reply::Done)?,
-        KeyCommand::Withdraw(what) => Reply::Changed(keys::withdraw(cx, NAMESPACE, name, &what)?),
-        KeyCommand::AllowRenew(allow) => match cx.view().key(NAMESPACE, name)? {
-            Some(record) => Reply::Changed(keys::set_allow_renew(cx, NAMESPACE, name, record, allow)?),
+        KeyCommand::MarkManaged => keys::mark_managed(cx, key.as_name()).map(|()| Reply::Done)?,
+        KeyCommand::Withdraw(what) => Reply::Changed(keys::withdraw(cx, key.as_name(), &what)?),
+        KeyCommand::AllowRenew(allow) => match cx.view().key(key.as_name())? {
+            Some(record) => Reply::Changed(keys::set_allow_renew(cx, key.as_name(), record, allow)?),
             None => Reply::Changed(false),
         },
         KeyCommand::Revoke => {
-            keys::revoke_key(cx, NAMESPACE, name)?.map_or_else(Reply::Refused, |()| Reply::Done)
+            keys::revoke_key(cx, key.as_name())?.map_or_else(Reply::Refused, |()| Reply::Done)
         }
     })
 }

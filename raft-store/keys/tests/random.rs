@@ -9,6 +9,7 @@ use holdfast_tables::old_levels::{
     FORMAT_LEVEL_STOPPED_LOCKS,
 };
 use holdfast_tables::{Table, row_keys};
+use holdfast_types::{DroneId, FencingToken, KeyName};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -67,7 +68,7 @@ fn key_command() -> impl Strategy<Value = KeyCommand> {
 fn step() -> impl Strategy<Value = Step> {
     let flags = |chance| proptest::array::uniform(proptest::bool::weighted(chance));
     let client = |id| Renewer::Client { namespace: NAMESPACE, id };
-    let renewer = select(vec![Renewer::Drone(1), Renewer::Drone(2), client(1), client(2)]);
+    let renewer = select(vec![Renewer::Drone(DroneId(1)), Renewer::Drone(DroneId(2)), client(1), client(2)]);
     let token_off = select(vec![Some(0), Some(0), Some(0), Some(1), None]);
     let seldom = || proptest::bool::weighted(0.2);
     prop_oneof![
@@ -133,11 +134,11 @@ impl RandomRun {
                 let item = |key: usize| match renewer {
                     Renewer::Drone(_) => RenewKey {
                         id: self.backends[key].clone(),
-                        token: token_off.map(|off| self.token(key) + off),
+                        token: token_off.map(|off| self.token(key) + off).map(FencingToken),
                     },
                     Renewer::Client { .. } => RenewKey {
                         id: self.names[key].clone(),
-                        token: Some(self.token(key) + token_off.unwrap_or(0)),
+                        token: Some(FencingToken(self.token(key) + token_off.unwrap_or(0))),
                     },
                 };
                 let items = (0..KEYS).filter(|key| named[*key]).map(item).collect();
@@ -232,7 +233,13 @@ impl RandomRun {
             // A delayed sweep may miss expired keys, but must free no others.
             (Command::Sweep(_), _) => {
                 for name in model.expired() {
-                    if self.replica.view().key(NAMESPACE, &name).unwrap().is_none() {
+                    if self
+                        .replica
+                        .view()
+                        .key(KeyName { namespace: NAMESPACE, name: &name })
+                        .unwrap()
+                        .is_none()
+                    {
                         model.free(&name);
                     }
                 }
@@ -256,7 +263,7 @@ impl RandomRun {
             (
                 name,
                 &key.holder,
-                key.token,
+                key.token.0,
                 key.expires_at_ms,
                 [key.allow_renew, key.is_stopped, key.is_managed],
             )
@@ -282,10 +289,19 @@ impl RandomRun {
         for (limit, search_max) in [(usize::MAX, u32::MAX), (2, u32::MAX), (usize::MAX, 3)] {
             let searched = all.iter().rev().take(search_max as usize);
             let expected = searched.filter(|event| event.name == last.name).take(limit).cloned();
-            let found = view.last_events_of_key(&last.namespace, &last.name, limit, search_max).unwrap();
+            let found = view
+                .last_events_of_key(
+                    KeyName { namespace: &last.namespace, name: &last.name },
+                    limit,
+                    search_max,
+                )
+                .unwrap();
             assert_eq!(found, Vec::from_iter(expected));
         }
-        assert_eq!(view.last_events_of_key("another", &last.name, 1, u32::MAX).unwrap(), []);
+        assert_eq!(
+            view.last_events_of_key(KeyName { namespace: "another", name: &last.name }, 1, u32::MAX).unwrap(),
+            []
+        );
         let resumed = view.key_event_after(view.oldest_key_position().unwrap()).unwrap();
         assert_eq!(resumed, Some(if oldest == 0 { 0 } else { oldest + 1 }));
     }
@@ -299,7 +315,7 @@ impl RandomRun {
         events.sort_by(|a, b| a.name.cmp(&b.name));
         self.replica.platform.freed.sort();
         let events: Vec<_> =
-            events.into_iter().map(|event| (event.name, event.token, event.change)).collect();
+            events.into_iter().map(|event| (event.name, event.token.0, event.change)).collect();
         assert_eq!(events, std::mem::take(&mut self.model.events));
         assert_eq!(self.replica.platform.freed, std::mem::take(&mut self.model.freed));
     }

@@ -3,7 +3,7 @@
 use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, start, template};
-use crate::common::{LEASE, from_drone, key};
+use crate::common::{LEASE, from_drone, key, key_named};
 use holdfast_state::alarms::{ALARMS_PER_ENTRY_MAX, AlarmCounts, AlarmReads};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN};
 use holdfast_state::drones::{ActivityReport, FromDrone};
@@ -13,7 +13,7 @@ use holdfast_state::log::Command;
 use holdfast_state::starts::Starter;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::{StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, StartCause, TerminationKind, TerminationReason};
 
 /// A wall-clock time, far from the cluster's time.
 const AT_MS: u64 = 1_700_000_000_000;
@@ -41,7 +41,12 @@ fn make_due(fleet: &mut Fleet) {
 
 /// The time of a key's alarm, and whether it has rung.
 fn alarm(fleet: &Fleet, name: &str) -> Option<(u64, bool)> {
-    fleet.replica.view().alarm("", name).unwrap().map(|alarm| (alarm.at_ms, alarm.rung_index.is_some()))
+    fleet
+        .replica
+        .view()
+        .alarm(key_named(name))
+        .unwrap()
+        .map(|alarm| (alarm.at_ms, alarm.rung_index.is_some()))
 }
 
 fn counts(fleet: &Fleet) -> AlarmCounts {
@@ -49,7 +54,7 @@ fn counts(fleet: &Fleet) -> AlarmCounts {
 }
 
 fn rules(fleet: &Fleet) -> KeyRules {
-    fleet.replica.view().key_rules("", "k").unwrap()
+    fleet.replica.view().key_rules(key_named("k")).unwrap()
 }
 
 fn start_by(fleet: &mut Fleet, name: &str, by: Starter) -> Result<String, Refusal> {
@@ -67,7 +72,7 @@ fn lead(fleet: &mut Fleet) -> String {
 /// A backend sets or deletes its alarm.
 fn change(fleet: &mut Fleet, id: &str, sequence: u64, at_ms: Option<u64>) -> Outcome {
     let backend = fleet.backend(id);
-    fleet.apply(by_holder(backend.drone.id, id, backend.token, sequence, at_ms))
+    fleet.apply(by_holder(backend.drone.id.0, id, backend.token.0, sequence, at_ms))
 }
 
 #[test]
@@ -81,7 +86,7 @@ fn an_alarm_rings_once_and_never_early() {
     assert_eq!(fleet.apply(wake("k", "t", AT_MS)), UNCHANGED);
 
     assert_eq!(fleet.apply(ring(AT_MS)), CHANGED);
-    let rung = fleet.replica.view().alarm("", "k").unwrap().unwrap();
+    let rung = fleet.replica.view().alarm(key_named("k")).unwrap().unwrap();
     assert_eq!(rung.rung_index, Some(fleet.replica.index));
     assert!(fleet.is_due("k"));
     assert_eq!(fleet.connect("k", BOTH), Err(Refusal::Kept));
@@ -90,7 +95,7 @@ fn an_alarm_rings_once_and_never_early() {
     for command in [wake("k", "t", AT_MS), ring(LATER_MS), ring(1)] {
         assert_eq!(fleet.apply(command), UNCHANGED);
     }
-    assert_eq!(fleet.replica.view().alarm("", "k").unwrap(), Some(rung));
+    assert_eq!(fleet.replica.view().alarm(key_named("k")).unwrap(), Some(rung));
 }
 
 #[test]
@@ -124,9 +129,9 @@ fn only_the_holder_of_a_key_changes_its_alarm() {
     assert_eq!(change(&mut fleet, &old, 1, Some(AT_MS)), CHANGED);
     let refused = Outcome::Refused(Refusal::NotHolder);
     for (drone_id, id, token) in
-        [(2, old.as_str(), token), (1, old.as_str(), token - 1), (1, "unknown", token)]
+        [(2, old.as_str(), token), (1, old.as_str(), FencingToken(token.0 - 1)), (1, "unknown", token)]
     {
-        assert_eq!(fleet.apply(by_holder(drone_id, id, token, 2, None)), refused);
+        assert_eq!(fleet.apply(by_holder(drone_id, id, token.0, 2, None)), refused);
     }
     fleet.silent = Some(1);
     fleet.advance(LEASE.expiry_ms);
@@ -285,7 +290,12 @@ fn idle_after(fleet: &mut Fleet, id: &str, ms: u64) -> Outcome {
     let drone_id = fleet.drone_of(id);
     let activity_id = i64::try_from(fleet.now_ms).unwrap();
     let incarnation = "i1".to_owned();
-    fleet.apply(from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items }))
+    fleet.apply(from_drone(FromDrone::Activity {
+        drone_id: DroneId(drone_id),
+        incarnation,
+        activity_id,
+        items,
+    }))
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use crate::common::files::{STORE, command, condition, executable, newer_condition};
 use crate::common::fleet::{BOTH, Fleet};
-use crate::common::key;
 use crate::common::old_layouts::launch_at;
 use crate::common::templates::{keep, put, template};
+use crate::common::{key, key_named};
 use holdfast_keys::{KeyReads, LockToken};
 use holdfast_state::entry::{Outcome, Refusal};
 use holdfast_state::files::{
@@ -13,10 +13,10 @@ use holdfast_state::files::{
 use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
-use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     CHECKPOINTS_MAX, FilesChange, FilesRecord, Generation, Save, SaveFormat, SaveId, SaveKind, Verdict,
 };
+use holdfast_types::{DroneCondition, DroneId};
 
 /// The key `k` runs the template `t`, and has one save.
 struct FleetWithSave {
@@ -44,7 +44,10 @@ impl FleetWithSave {
         let backend = fleet.start("k", BOTH).unwrap();
         let token = fleet.backend(&backend).token;
         let mut site = Self { fleet, backend: backend.clone() };
-        assert_eq!(site.change(FilesChange::Open { token, head: None, continues: false }), Verdict::Done);
+        assert_eq!(
+            site.change(FilesChange::Open { token: token.0, head: None, continues: false }),
+            Verdict::Done
+        );
         site.fleet.ready(&backend);
         site.commit(1, SaveKind::Running);
         site
@@ -60,7 +63,7 @@ impl FleetWithSave {
 
     fn change(&mut self, change: FilesChange) -> Verdict {
         let drone_id = self.fleet.drone_of(&self.backend);
-        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (drone_id, data_id));
+        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (DroneId(drone_id), data_id));
         match self.fleet.apply(command(STORE, 1, FilesAction::Change { key: key("k", ""), drone, change })) {
             Outcome::Files(verdict, _) => verdict,
             other => panic!("{other:?}"),
@@ -68,7 +71,7 @@ impl FleetWithSave {
     }
 
     fn commit(&mut self, sequence: u64, kind: SaveKind) -> Save {
-        let save = save(self.fleet.backend(&self.backend).token, sequence, kind);
+        let save = save(self.fleet.backend(&self.backend).token.0, sequence, kind);
         let parent = self.record("k").head_id();
         assert_eq!(self.change(FilesChange::Commit { parent, save }), Verdict::Done);
         save
@@ -86,7 +89,7 @@ impl FleetWithSave {
 
     fn reserve(&mut self, of: &str) -> u64 {
         match self.fleet.apply(command(STORE, 1, FilesAction::Reserve { key: key(of, "") })) {
-            Outcome::Locked { token, .. } => token,
+            Outcome::Locked { token, .. } => token.0,
             other => panic!("{other:?}"),
         }
     }
@@ -194,7 +197,7 @@ fn a_kept_key_is_reserved_under_a_pause_from_level_6_on_and_is_due_afterwards() 
         assert_eq!(is_reserved(&mut site, "k"), level == 6);
         site.act("k", CheckpointAction::EndPause(token)).unwrap();
         assert_eq!(site.fleet.is_due("k"), level == 5);
-        let held = site.fleet.replica.view().key("", "k").unwrap();
+        let held = site.fleet.replica.view().key(key_named("k")).unwrap();
         if let Some(held) = held {
             let lock = LockToken { namespace: String::new(), name: "k".to_owned(), token: held.token };
             site.fleet.apply(Command::Unlock(lock));

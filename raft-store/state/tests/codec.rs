@@ -52,8 +52,8 @@ use holdfast_types::files::{
 use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, StartCause,
-    TerminationKind, TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, DroneId, FencingToken, KeyConfig,
+    Offer, StartCause, TerminationKind, TerminationReason,
 };
 use proptest::prelude::*;
 use serde_json::json;
@@ -65,7 +65,7 @@ fn key() -> KeyConfig {
 }
 
 fn locked() -> LockToken {
-    LockToken { namespace: "games".to_owned(), name: "room".to_owned(), token: 77 }
+    LockToken { namespace: "games".to_owned(), name: "room".to_owned(), token: FencingToken(77) }
 }
 
 fn certificate(request: CertificateRequest) -> Proposal {
@@ -155,7 +155,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                     indexed_at_ms: 1_700_000_000_000,
                     namespace: text("games"),
                     name: text("room"),
-                    token: 77,
+                    token: FencingToken(77),
                 }],
                 records: true,
             })),
@@ -167,36 +167,44 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
             "batch",
             plain(Command::Batch(vec![
                 FromDrone::Renew(Renew {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     keys: vec![
-                        RenewKey { id: text("b1"), token: Some(1 << 40) },
+                        RenewKey { id: text("b1"), token: Some(FencingToken(1 << 40)) },
                         RenewKey { id: text("b2"), token: None },
                     ],
                 }),
                 FromDrone::ReportStates(ReportStates {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     session: text("s1"),
                     reports: vec![StateReport {
                         backend_id: text("b1"),
                         state: state_of(BackendStatus::Ready),
-                        token: Some(9),
+                        token: Some(FencingToken(9)),
                     }],
                 }),
-                FromDrone::AckActions { drone_id: 3, session: text("s1"), action_ids: vec![text("ak-5-0")] },
+                FromDrone::AckActions {
+                    drone_id: DroneId(3),
+                    session: text("s1"),
+                    action_ids: vec![text("ak-5-0")],
+                },
                 FromDrone::Activity {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     incarnation: text("i1"),
                     activity_id: 7,
                     items: vec![
-                        ActivityReport { backend_id: text("b1"), token: Some(1 << 40), idle_ms: Some(5000) },
+                        ActivityReport {
+                            backend_id: text("b1"),
+                            token: Some(FencingToken(1 << 40)),
+                            idle_ms: Some(5000),
+                        },
                         ActivityReport { backend_id: text("b2"), token: None, idle_ms: None },
                     ],
                 },
-                FromDrone::Stopping { drone_id: 3, session: text("s1") },
+                FromDrone::Stopping { drone_id: DroneId(3), session: text("s1") },
                 FromDrone::Listed(Listed {
-                    drone_id: 3,
+                    drone_id: DroneId(3),
                     session: text("s1"),
-                    absent: vec![(text("b1"), 1 << 40)],
+                    absent: vec![(text("b1"), FencingToken(1 << 40))],
                     ending: vec![text("b2")],
                     received: vec![text("b3")],
                     last: true,
@@ -304,7 +312,11 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
         ("roll_back", roll_back("t", 77, 70, Some("exit code 1"))),
         (
             "drone_condition",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: condition() },
+            Command::DroneCondition {
+                drone_id: DroneId(3),
+                session: "s1".to_owned(),
+                condition: condition(),
+            },
         ),
     ];
     commands
@@ -335,7 +347,7 @@ fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
     let parent = Some(end.id);
     let generation = end.id.generation;
     let by = |drone, change| FilesAction::Change { key: key(), drone, change };
-    let change = |change| by(Some((3, text("m1"))), change);
+    let change = |change| by(Some((DroneId(3), text("m1"))), change);
     let actions = [
         ("files_own", FilesAction::Own { awaited: vec![text("m1")] }),
         ("files_listed", FilesAction::Listed { data_id: text("m1") }),
@@ -430,9 +442,9 @@ fn alarm_commands() -> [(&'static str, Command); 4] {
         templates: Some(vec![text("t")]),
     };
     let by_holder = AlarmCommand::ByHolder {
-        drone_id: 3,
+        drone_id: DroneId(3),
         backend_id: text("b1"),
-        token: 77,
+        token: FencingToken(77),
         sequence: 300,
         at_ms: Some(at_ms),
     };
@@ -458,7 +470,7 @@ fn alarms_of_level_4(out: &mut String) {
         template_id: 70,
         tag: text("v2"),
         at_ms,
-        token: 77,
+        token: FencingToken(77),
         on_loss: OnLoss::Wait,
         ttl_ms: 6_000,
         index: 80,
@@ -537,7 +549,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
     files.room_files = Some(0);
     let head = save(SaveKind::End).id;
     let change = FilesChange::Unchanged { generation: head.generation, head };
-    let action = FilesAction::Change { key: key(), drone: Some((3, "d1".to_owned())), change };
+    let action = FilesAction::Change { key: key(), drone: Some((DroneId(3), "d1".to_owned())), change };
     vec![
         (
             "files_unchanged",
@@ -545,7 +557,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
         ),
         (
             "drone_lacks_room",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: full },
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition: full },
         ),
         ("acquire_with_limits", starting(plain_files().with_max_bytes(1 << 30).with_max_files(1_000))),
         ("acquire_with_always", starting(plain_files().with_save(SaveMode::Always))),
@@ -556,7 +568,7 @@ pub fn commands_of_paged_saves() -> Vec<(&'static str, Command)> {
         ("register_with_format", Command::RegisterDrone(RegisterDrone { condition: reader, ..drone })),
         (
             "drone_lacks_watches",
-            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: short },
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition: short },
         ),
     ]
 }
@@ -647,7 +659,7 @@ pub fn commands_of_copies() -> Vec<(&'static str, Command)> {
     let copies = |command| Command::Copies(Box::new(command));
     let voters = vec![vec![1, 2, 300], vec![1, 300]];
     let change = FilesChange::Commit { parent: None, save: end };
-    let action = FilesAction::Change { key: key(), drone: Some((3, "m1".to_owned())), change };
+    let action = FilesAction::Change { key: key(), drone: Some((DroneId(3), "m1".to_owned())), change };
     let confirmed = ReplicasCommand::Confirmed {
         copies: vec![ReplicaId { member: 300, directory: u64::MAX }],
         command: FilesCommand { store: CLUSTER_STORE.to_owned(), epoch: 2, action },
@@ -832,12 +844,12 @@ fn machine_records(out: &mut String) {
 }
 
 fn round_commands() -> [(&'static str, Command); 2] {
-    let keys = vec![RenewKey { id: "b1".to_owned(), token: Some(1 << 40) }];
+    let keys = vec![RenewKey { id: "b1".to_owned(), token: Some(FencingToken(1 << 40)) }];
     let leave = vec!["b2".to_owned()];
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
     [
-        ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: 3, keys }))),
-        ("renew_round", from_drone(FromDrone::RenewRound { drone_id: 3, round })),
+        ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: DroneId(3), keys }))),
+        ("renew_round", from_drone(FromDrone::RenewRound { drone_id: DroneId(3), round })),
     ]
 }
 
@@ -847,7 +859,7 @@ fn round_records(out: &mut String) {
     line(out, "record", "rounds", &Rounds { rounds: rounds.into(), indexed_at_ms: Some(90_000) });
     let leases = ttls.map(|own_ttl_ms| PagedLease {
         id: "b1".into(),
-        token: 77,
+        token: FencingToken(77),
         expires_at_ms: 61_000,
         renewable: Renewable::InRound(own_ttl_ms),
     });
@@ -860,7 +872,7 @@ fn lock_rounds(out: &mut String, locked: KeyRecord) {
     part(out, "row", "client-page", &holdfast_keys::Renewer::from(&client).page("room"));
     line(out, "record", "paged_lock", &KeyRecord { client: Some(client.id), ..locked });
     let round = RenewRound { own_ttl_ms: Some(6_000), serial: 77, leave: vec!["a".to_owned()], members: 300 };
-    let keys = vec![RenewKey { id: "room".to_owned(), token: Some(77) }];
+    let keys = vec![RenewKey { id: "room".to_owned(), token: Some(FencingToken(77)) }];
     let steps = vec![RenewStep::Round(round), RenewStep::ByName(keys)];
     line_at(out, "proposal", "renew_locks", &plain(Command::RenewLocks { client, steps }), 5);
 }
@@ -1022,7 +1034,10 @@ fn isolation(out: &mut String) {
     };
     for (name, command) in [
         ("report_addresses", Command::Addresses { controller: 3, own, proxies: [proxy].into() }),
-        ("isolating_drone", Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition }),
+        (
+            "isolating_drone",
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".to_owned(), condition },
+        ),
         ("no_egress", put("none")),
         ("further_egress", put("10.1.0.0/16:80-90")),
         ("drain_timeout", drain_timeout),
@@ -1105,7 +1120,10 @@ fn template_code(out: &mut String) {
     part(out, "outcome", "no_such_code", &Outcome::Refused(Refusal::NoSuchCode(id)));
     let condition = DroneCondition { mounts_code: true, ..condition() };
     for (name, command) in [
-        ("drone_that_mounts_code", Command::DroneCondition { drone_id: 3, session: "s1".into(), condition }),
+        (
+            "drone_that_mounts_code",
+            Command::DroneCondition { drone_id: DroneId(3), session: "s1".into(), condition },
+        ),
         ("begin_code", code::command(CodeAction::Begin)),
         ("commit_code", code::command(CodeAction::Commit(code::save(id)))),
         ("release_code", code::command(CodeAction::Release)),
@@ -1126,7 +1144,7 @@ fn holder() -> Holder {
         backend_id: "b1".to_owned(),
         cluster: "c".to_owned(),
         drone: "d1".to_owned(),
-        token: 77,
+        token: FencingToken(77),
         state: state_of(BackendStatus::Ready),
         termination_asked: Some(TerminationKind::Soft),
         is_waited_for: true,
@@ -1170,7 +1188,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("held", refused(Refusal::Held { holder: text("b1") })),
         ("not_holder", refused(Refusal::NotHolder)),
         ("renewal_prevented", refused(Refusal::RenewalPrevented)),
-        ("locked", Outcome::Locked { token: 300, lease: LEASE }),
+        ("locked", Outcome::Locked { token: FencingToken(300), lease: LEASE }),
         ("held_for", Outcome::HeldFor { holder: holder(), is_new: true, ttl_ms: 6_000 }),
         ("renewed_for", Outcome::Renewed(vec![RenewOutcome::RenewedFor(6_000)])),
         ("declared_lost", refused(Refusal::DeclaredLost)),
@@ -1199,7 +1217,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
                 RenewOutcome::Unknown,
             ]),
         ),
-        ("registered", Outcome::Registered { drone_id: 3 }),
+        ("registered", Outcome::Registered { drone_id: DroneId(3) }),
         ("updated", Outcome::Updated(false)),
         ("drained", Outcome::Drained { updated: true, remaining: 300 }),
         ("idle", Outcome::Idle(vec![(text("b1"), 60_000)])),
@@ -1222,14 +1240,14 @@ fn backend() -> BackendRecord {
         key: key(),
         cluster: "c".to_owned(),
         drone: BackendDrone {
-            id: 3,
+            id: DroneId(3),
             presence: Presence::Leaving,
             name: "d1".to_owned(),
             data_id: Some("m1".to_owned()),
             spawn_repeated: true,
         },
         id_supplied: true,
-        token: 77,
+        token: FencingToken(77),
         history: STATUSES.iter().zip(1000..).map(|(status, at)| (at, state_of(*status))).collect(),
         termination_asked: Some((TerminationKind::Soft, TerminationReason::External)),
         ends_as_idle: false,
@@ -1348,9 +1366,9 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         workload: Workload::Program(text("node")),
         memory_bytes: 1 << 30,
         previous: Some(text("b0")),
-        failed_on: vec![1, 300],
-        cut_short_on: Some(2),
-        suspects: vec![300],
+        failed_on: vec![DroneId(1), DroneId(300)],
+        cut_short_on: Some(DroneId(2)),
+        suspects: vec![DroneId(300)],
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
@@ -1457,8 +1475,8 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "checksums", &checksums);
     let key = KeyRecord {
         tag: "v2".to_owned(),
-        holder: KeyHolder::Backend { id: "b1".to_owned(), drone_id: 3 },
-        token: 77,
+        holder: KeyHolder::Backend { id: "b1".to_owned(), drone_id: DroneId(3) },
+        token: FencingToken(77),
         allow_renew: true,
         acquired_at_ms: 1000,
         expires_at_ms: 61_000,
@@ -1474,7 +1492,12 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "locked_key", &locked);
     let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
     line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked.clone() });
-    let lease = PagedLease { id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
+    let lease = PagedLease {
+        id: "b1".into(),
+        token: FencingToken(77),
+        expires_at_ms: 91_000,
+        renewable: Renewable::Yes,
+    };
     line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], indexed_at_ms: None });
     let leases = [Renewable::NeedsCheck, Renewable::For(6_000)]
         .map(|renewable| PagedLease { renewable, ..lease.clone() });
@@ -1534,7 +1557,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         local_time_ms: 1_700_000_000_000,
         heartbeat_at_ms: 2000,
         lease: LEASE,
-        token: 77,
+        token: FencingToken(77),
         launch: Launch::default(),
     };
     let mut action = ActionRecord { backend_id: "b1".to_owned(), action };
@@ -1597,14 +1620,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     template_records(&mut out);
     let subdomain = SubdomainRecord {
         namespace: "games".to_owned(),
-        first_token: 77,
+        first_token: FencingToken(77),
         is_confined: true,
         backends: 0,
         forget_at_ms: Some(1000),
     };
     line(&mut out, "record", "subdomain", &subdomain);
     let tag = "v2".to_owned();
-    let backend = KeyHolder::Backend { id: "b1".to_owned(), drone_id: 3 };
+    let backend = KeyHolder::Backend { id: "b1".to_owned(), drone_id: DroneId(3) };
     let program = KeyHolder::Program { name: "cron".to_owned(), expiry_ms: 60_000 };
     for (name, change) in [
         ("key-event-acquired", KeyChange::Acquired { tag: tag.clone(), holder: backend }),
@@ -1614,8 +1637,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     ] {
         let namespace = "games".to_owned();
         let name_of_key = "room".to_owned();
-        let event =
-            KeyEventRecord { at: (78, 1), time_ms: 1000, namespace, name: name_of_key, token: 77, change };
+        let event = KeyEventRecord {
+            at: (78, 1),
+            time_ms: 1000,
+            namespace,
+            name: name_of_key,
+            token: FencingToken(77),
+            change,
+        };
         line(&mut out, "record", name, &event);
     }
     for role in AccessRole::ALL {

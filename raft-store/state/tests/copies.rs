@@ -16,6 +16,7 @@ use holdfast_state::log::Command;
 use holdfast_state::templates::Template;
 use holdfast_tables::Table;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
+use holdfast_types::DroneId;
 use holdfast_types::files::{
     CLUSTER_STORE, FilesChange, FilesRecord, Generation, HomeState, ReplicaId, Save, SaveId, SaveKind,
     SaveProblemKind, Verdict,
@@ -120,7 +121,7 @@ impl FleetWithCopies {
     }
 
     fn change(&mut self, name: &str, change: FilesChange, confirmed_by: &[ReplicaId]) -> Verdict {
-        let drone = self.fleet.drone(1).data_id.map(|data_id| (1, data_id));
+        let drone = self.fleet.drone(1).data_id.map(|data_id| (DroneId(1), data_id));
         verdict(self.apply(FilesAction::Change { key: key(name, ""), drone, change }, confirmed_by))
     }
 
@@ -130,7 +131,7 @@ impl FleetWithCopies {
 
     fn open(&mut self, backend_id: &str, head: Option<Save>, confirmed_by: &[ReplicaId]) -> Verdict {
         let backend = self.fleet.backend(backend_id);
-        let open = FilesChange::Open { token: backend.token, head, continues: false };
+        let open = FilesChange::Open { token: backend.token.0, head, continues: false };
         self.change(&backend.key.name, open, confirmed_by)
     }
 
@@ -266,7 +267,7 @@ fn an_operator_locks_a_key_without_confirmations_and_replaces_its_files_with_the
     let reserve = FilesAction::Reserve { key: key("k", "") };
     assert_eq!(site.apply(reserve.clone(), MAJORITY), Outcome::Updated(false));
     let Outcome::Locked { token, .. } = site.apply(reserve, &[]) else { panic!("the key is not locked") };
-    let save = Save { kind: SaveKind::Delete, ..final_save(Generation { epoch: 1, token }) };
+    let save = Save { kind: SaveKind::Delete, ..final_save(Generation { epoch: 1, token: token.0 }) };
     let change = FilesChange::Replace { parent, save };
     let replace = FilesAction::Change { key: key("k", ""), drone: None, change };
     assert_eq!(verdict(site.apply(replace.clone(), &[copy(1)])), Verdict::Wait);

@@ -2,7 +2,8 @@
 //! running.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, key, plain, register, renew, report, spawn, stamp, state_of,
+    LEASE, Replica, acquire, form, heartbeat, key, key_named, plain, register, renew, report, spawn, stamp,
+    state_of,
 };
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord, RenewOutcome};
 use holdfast_state::backends::{ActionReads, DroneReads};
@@ -10,7 +11,7 @@ use holdfast_state::entry::Outcome;
 use holdfast_state::log::{Command, apply};
 use holdfast_tables::codec::encode;
 use holdfast_tables::{Position, StateError, Table, Txn, Writes, row_keys};
-use holdfast_types::BackendStatus;
+use holdfast_types::{BackendStatus, DroneId, FencingToken};
 
 /// Backend `b1` holds key `k` on drone 1 with token 4; its spawn is pending.
 pub fn with_a_holder() -> Replica {
@@ -23,7 +24,7 @@ pub fn with_a_holder() -> Replica {
     ] {
         replica.apply(1, stamp(0), &plain(command));
     }
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap().len(), 1);
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap().len(), 1);
     replica
 }
 
@@ -32,7 +33,7 @@ pub fn put(replica: &mut Replica, table: Table, key: Vec<u8>, value: Option<Vec<
 }
 
 fn change_key(replica: &mut Replica, change: impl FnOnce(&mut KeyRecord)) {
-    let mut record = replica.view().key("", "k").unwrap().unwrap();
+    let mut record = replica.view().key(key_named("k")).unwrap().unwrap();
     change(&mut record);
     put(replica, Table::Keys, row_keys::pair("", "k"), Some(encode(&record)));
 }
@@ -40,33 +41,37 @@ fn change_key(replica: &mut Replica, change: impl FnOnce(&mut KeyRecord)) {
 #[test]
 fn a_spawn_of_another_session_is_not_due() {
     let mut replica = with_a_holder();
-    let mut drone = replica.view().drone(1).unwrap().unwrap();
+    let mut drone = replica.view().drone(DroneId(1)).unwrap().unwrap();
     drone.session.id = "s2".to_owned();
-    put(&mut replica, Table::Drones, row_keys::drone(1), Some(encode(&drone)));
+    put(&mut replica, Table::Drones, row_keys::drone(DroneId(1)), Some(encode(&drone)));
     for session in ["s1", "s2"] {
-        assert_eq!(replica.view().due_actions(1, session, None, 0, 10).unwrap(), [], "{session}");
+        assert_eq!(replica.view().due_actions(DroneId(1), session, None, 0, 10).unwrap(), [], "{session}");
     }
 }
 
 #[test]
 fn a_spawn_without_its_key_is_not_due() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 99);
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    change_key(&mut replica, |key| key.token = FencingToken(99));
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: 1 });
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    change_key(&mut replica, |key| {
+        key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: DroneId(1) }
+    });
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 
     let mut replica = with_a_holder();
     put(&mut replica, Table::Keys, row_keys::pair("", "k"), None);
-    assert_eq!(replica.view().due_actions(1, "s1", None, 0, 10).unwrap(), []);
+    assert_eq!(replica.view().due_actions(DroneId(1), "s1", None, 0, 10).unwrap(), []);
 }
 
 #[test]
 fn a_renewal_does_not_extend_the_key_of_another_backend() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: 1 });
+    change_key(&mut replica, |key| {
+        key.holder = KeyHolder::Backend { id: "b2".to_owned(), drone_id: DroneId(1) }
+    });
     let (applied, writes) = replica.apply(1, stamp(1000), &plain(renew(1, "b1", None)));
     assert_eq!(applied.outcome, Outcome::Renewed(vec![RenewOutcome::NotHolder]));
     assert_eq!(writes.len(), 1);
@@ -75,15 +80,15 @@ fn a_renewal_does_not_extend_the_key_of_another_backend() {
 #[test]
 fn a_terminated_report_does_not_release_the_key_of_another_token() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 99);
+    change_key(&mut replica, |key| key.token = FencingToken(99));
     replica.apply(1, stamp(0), &plain(report(1, "s1", "b1", state_of(BackendStatus::Terminated), None)));
-    assert_eq!(replica.view().key("", "k").unwrap().unwrap().token, 99);
+    assert_eq!(replica.view().key(key_named("k")).unwrap().unwrap().token, FencingToken(99));
 }
 
 #[test]
 fn a_token_that_would_not_grow_stops_the_replica() {
     let mut replica = with_a_holder();
-    change_key(&mut replica, |key| key.token = 1_000);
+    change_key(&mut replica, |key| key.token = FencingToken(1_000));
     replica.apply(1, stamp(60_000), &plain(Command::Heartbeats(vec![heartbeat(1, "s1", 560_000)])));
     let mut txn = Txn::new(&replica.state);
     let again = plain(acquire(key("k", ""), Some(spawn("b2", &[1]))));

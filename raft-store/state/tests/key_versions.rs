@@ -21,10 +21,10 @@ use holdfast_state::templates::{
 };
 use holdfast_tables::codec::decode;
 use holdfast_tables::{HOUR_MS, ReadState, Table};
-use holdfast_types::DroneCondition;
 use holdfast_types::files::{
     FilesChange, FilesRecord, Generation, Save, SaveId, SaveKind, SaveProblemKind, Verdict,
 };
+use holdfast_types::{DroneCondition, DroneId};
 use proptest::prelude::*;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ impl Customer {
     }
 
     fn change(&mut self, drone_id: Option<i32>, change: FilesChange) {
-        let drone = drone_id.map(|id| (id, self.fleet.drone(id).data_id.unwrap()));
+        let drone = drone_id.map(|id| (DroneId(id), self.fleet.drone(id).data_id.unwrap()));
         let action = FilesAction::Change { key: key(&self.name, ""), drone, change };
         let outcome = self.fleet.apply(command(STORE, self.epoch, action));
         assert!(matches!(outcome, Outcome::Files(Verdict::Done, _)), "{outcome:?}");
@@ -122,7 +122,7 @@ impl Customer {
     }
 
     fn save(&mut self, id: &str, kind: SaveKind, content: Content) {
-        let save = self.new_save(self.fleet.backend(id).token, kind, self.fleet.replica.index, content);
+        let save = self.new_save(self.fleet.backend(id).token.0, kind, self.fleet.replica.index, content);
         let commit = FilesChange::Commit { parent: self.record().head_id(), save };
         self.change(Some(self.fleet.drone_of(id)), commit);
     }
@@ -150,7 +150,7 @@ impl Customer {
     fn reserve(&mut self) -> u64 {
         let reserve = command(STORE, 1, FilesAction::Reserve { key: key(&self.name, "") });
         let Outcome::Locked { token, .. } = self.fleet.apply(reserve) else { panic!("it is not locked") };
-        token
+        token.0
     }
 
     fn import(&mut self) {
@@ -174,8 +174,8 @@ impl Customer {
     fn open(&mut self, id: &str) {
         let backend = self.fleet.backend(id);
         let record = self.record();
-        let open = FilesChange::Open { token: backend.token, head: record.head, continues: record.is_open };
-        self.change(Some(backend.drone.id), open);
+        let open = FilesChange::Open { token: backend.token.0, head: record.head, continues: record.is_open };
+        self.change(Some(backend.drone.id.0), open);
     }
 
     fn undo_point(&self) -> Option<SaveId> {

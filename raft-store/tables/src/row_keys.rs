@@ -1,5 +1,7 @@
 //! Builds and parses the row keys of each table.
 
+use holdfast_types::{DroneId, FencingToken, KeyName};
+
 pub const FORMAT: &[u8] = b"format";
 /// The row with the index of the entry that last raised the format level, as a `u64`.
 pub const FORMAT_SINCE: &[u8] = b"format_since";
@@ -29,7 +31,16 @@ pub fn host(subdomain: &str, cluster: &str) -> Vec<u8> {
     format!("{subdomain}.{name}").to_ascii_lowercase().into_bytes()
 }
 
-/// `{a}\0{b}`, for `keys` (namespace, name), `drone_names` and `lost_drones` (cluster, name).
+/// Builds `{namespace}\0{name}`, the row key of a key in `keys` and in the other tables about keys.
+pub fn key(key: KeyName) -> Vec<u8> {
+    pair(key.namespace, key.name)
+}
+
+pub fn split_key(row: &[u8]) -> Option<KeyName<'_>> {
+    split_pair(row).map(|(namespace, name)| KeyName { namespace, name })
+}
+
+/// `{a}\0{b}`, for example for `drone_names` and `lost_drones` (cluster, name).
 pub fn pair(a: &str, b: &str) -> Vec<u8> {
     let mut key = Vec::with_capacity(a.len() + b.len() + 1);
     key.extend_from_slice(a.as_bytes());
@@ -48,25 +59,25 @@ pub fn template_version(template: &str, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
 
-/// Builds a row key of `files_collections`, the schedule for garbage-collecting saves. `key` is a [`pair`].
+/// Builds a row key of `files_collections`, the schedule for garbage-collecting saves. `key` is a [`key`].
 pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
 }
 
-/// Builds a row key of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
+/// Builds a row key of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`key`].
 pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
 }
 
 /// Parses a [`due_start`] key into the template and the key's namespace and name.
-pub fn split_due_start(entry: &[u8]) -> Option<(&str, (&str, &str))> {
+pub fn split_due_start(entry: &[u8]) -> Option<(&str, KeyName<'_>)> {
     let (template, rest) = entry.split_at(entry.iter().position(|byte| *byte == 0)?);
-    Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
+    Some((std::str::from_utf8(template).ok()?, split_key(rest.get(17..)?)?))
 }
 
 /// Builds a row key of `key_revocations`. A `user` or `issuer` of `None` stands for all.
-pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
-    let mut key = pair(namespace, name);
+pub fn key_revocation(name: KeyName, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
+    let mut key = key(name);
     if let Some(issuer) = issuer {
         key.extend_from_slice(&[0, 0]);
         key.extend_from_slice(issuer.as_bytes());
@@ -98,8 +109,8 @@ pub fn after(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 /// Parses the fencing token in the value of an index row.
-pub fn split_token(value: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(value.try_into().ok()?))
+pub fn split_token(value: &[u8]) -> Option<FencingToken> {
+    split_number(value).map(FencingToken)
 }
 
 pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
@@ -108,12 +119,12 @@ pub fn split_timed(key: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 /// Builds a drone's row key. Ids are positive, so keys sort in numeric order.
-pub fn drone(drone_id: i32) -> Vec<u8> {
-    drone_id.cast_unsigned().to_be_bytes().to_vec()
+pub fn drone(drone_id: DroneId) -> Vec<u8> {
+    drone_id.0.cast_unsigned().to_be_bytes().to_vec()
 }
 
-pub fn split_drone(key: &[u8]) -> Option<i32> {
-    Some(u32::from_be_bytes(key.try_into().ok()?).cast_signed())
+pub fn split_drone(key: &[u8]) -> Option<DroneId> {
+    Some(DroneId(i32::from_be_bytes(key.try_into().ok()?)))
 }
 
 /// Returns the row key of event `number` in a ring buffer of `kept` slots.
@@ -126,12 +137,12 @@ pub fn member(id: u64) -> Vec<u8> {
     id.to_be_bytes().to_vec()
 }
 
-pub fn split_member(key: &[u8]) -> Option<u64> {
-    Some(u64::from_be_bytes(key.try_into().ok()?))
+pub fn split_number(bytes: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(bytes.try_into().ok()?))
 }
 
-pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
-    [&drone_id.to_be_bytes(), backend_id.as_bytes()].concat()
+pub fn drone_backend(drone_id: DroneId, backend_id: &str) -> Vec<u8> {
+    [&drone_id.0.to_be_bytes(), backend_id.as_bytes()].concat()
 }
 
 /// Extracts the backend id from a row key of `drone_backends`.
@@ -141,14 +152,14 @@ pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
 }
 
 /// Returns the first key after all keys that begin with `drone_id`.
-pub fn after_drone(drone_id: i32) -> Vec<u8> {
-    drone_id.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
+pub fn after_drone(drone_id: DroneId) -> Vec<u8> {
+    drone_id.0.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
 }
 
 pub const ACTION_BYTES: usize = 16;
 
-pub fn action(drone_id: i32, index: u64, sub: u32) -> Vec<u8> {
-    [&drone_id.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
+pub fn action(drone_id: DroneId, index: u64, sub: u32) -> Vec<u8> {
+    [&drone_id.0.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
 }
 
 /// Formats the id by which messages to a drone identify an action.

@@ -66,7 +66,7 @@ fn for_files<R: ReadState>(view: &View<R>) -> Result<Vec<String>, StateError> {
     while steps.len() < NAMED_MAX {
         let page = view.files_from(&start, None, LIST_LIMIT_MAX)?;
         let Some((last, _)) = page.last() else { break };
-        start = row_keys::after(row_keys::pair(&last.namespace, &last.name));
+        start = row_keys::after(row_keys::key(last.as_name()));
         for (key, record) in page.into_iter().filter(|(_, record)| !record.is_deleted()) {
             if steps.len() < NAMED_MAX && is_shared(view, &key, record)? {
                 steps.push(format!(
@@ -87,7 +87,7 @@ fn is_shared<R: ReadState>(view: &View<R>, key: &KeyConfig, files: FilesRecord) 
     for (_, backend) in view.backends_of_key(key, BACKENDS_MAX)? {
         let template = backend.template.map(|from| from.name);
         if backend.start.is_none_or(|start| start.files.is_none()) {
-            if backend.token > files.generation.token {
+            if backend.token.0 > files.generation.token {
                 return Ok(true);
             }
         } else if template.as_ref().map_or(Ok(true), |name| view.template(name).map(|it| it.is_some()))? {

@@ -22,6 +22,7 @@ use holdfast_keys::TOKEN_MAX;
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::access::{KEY_REVOCATION_KEEP_MS, RevocationReads};
 use holdfast_state::backends::{BackendReads, DroneReads, DroneRecord};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
@@ -60,14 +61,14 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
     let mut outputs = Vec::new();
     for (id, backend) in point.view.backends_of_key(&scope.key, KEY_OUTPUTS_MAX)? {
         if backend.last_address().is_some()
-            && backend.token >= scope.token_min
+            && backend.token.index() >= scope.token_min
             && caller.may_use(backend.template_name())
         {
             let end = backend.history.last().filter(|(_, state)| state.status() == BackendStatus::Terminated);
             outputs.push(KeyOutput {
                 backend: id,
                 drone: backend.drone.name.clone(),
-                fencing_token: backend.token,
+                fencing_token: backend.token.0,
                 ended_ago_ms: end.map(|(at_ms, _)| point.now_ms.saturating_sub(*at_ms)),
                 archive: None,
             });
@@ -77,7 +78,7 @@ fn on_record(point: &ReadPoint, caller: &Caller, scope: &ArchiveScope) -> Result
 }
 
 /// Returns the Holdfast drones heard from in the last week, by id. Only they can have archived output.
-fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failure> {
+fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<DroneId, DroneRecord>, Failure> {
     let since_ms = point.now_ms.saturating_sub(OUTPUT_KEEP_MS);
     let mut drones = BTreeMap::new();
     point.view.each_recent_drone(since_ms, |id, drone| {
@@ -88,7 +89,7 @@ fn recent_drones(point: &ReadPoint) -> Result<BTreeMap<i32, DroneRecord>, Failur
     Ok(drones)
 }
 
-async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: &ArchiveScope) -> KeyOutputs {
+async fn search(reader: &DroneReader, id: DroneId, drone: DroneRecord, scope: &ArchiveScope) -> KeyOutputs {
     let Some(lines) = reader.lines(&drone, TextSource::ArchiveIndex(scope.clone())).await else {
         return KeyOutputs { outputs: Vec::new(), unsearched_drones: 1 };
     };
@@ -98,7 +99,7 @@ async fn search_drone(reader: &DroneReader, id: i32, drone: DroneRecord, scope: 
         drone: drone.name.clone(),
         fencing_token: archived.token,
         ended_ago_ms: Some(archived.ended_ago_ms),
-        archive: Some(id),
+        archive: Some(id.0),
     });
     KeyOutputs { outputs: outputs.collect(), unsearched_drones: 0 }
 }
@@ -121,7 +122,7 @@ async fn list(reader: DroneReader, query: QueryArgs) -> Result<Json<KeyOutputs>,
     let mut members = BTreeMap::<u64, usize>::new();
     for (id, drone) in drones {
         if drone.session.controller == reader.app.store.id() {
-            own.push(search_drone(&reader, id, drone, &scope));
+            own.push(search(&reader, id, drone, &scope));
         } else if let Some(member) = reader.member_to_ask(&drone) {
             *members.entry(member).or_default() += 1;
         }
@@ -149,7 +150,7 @@ fn number<T: FromStr + Copy + TryInto<u64>>(query: &QueryArgs, name: &'static st
 
 async fn read(reader: DroneReader, query: QueryArgs) -> Result<Response, Failure> {
     let key = named_key(&reader.caller, &query)?;
-    let archive: i32 = number(&query, "archive")?;
+    let archive = DroneId(number(&query, "archive")?);
     let token: u64 = number(&query, "fencing_token")?;
     let tail = tail_in_query(&query)?;
     let point = reader.app.read(Consistency::Linearizable).await?;

@@ -17,6 +17,7 @@ use holdfast_api::{ApiErrorKind, TerminationKind, TerminationReason};
 use holdfast_keys::{KeyReads, LockToken};
 use holdfast_state::entry::{Changed, Refusal, WasHeld};
 use holdfast_state::log::Command;
+use holdfast_types::FencingToken;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -50,10 +51,10 @@ async fn stop(
     let _slots = app.connects.begin(clients)?;
     let _waiting = app.open.waiting_connects.take()?;
     let StopKey { name, namespace, token, wait_ms } = write.json()?;
-    check_key(&name, &namespace)?;
-    caller.check_namespace(&namespace)?;
+    let held = LockToken { namespace, name, token: FencingToken(token) };
+    check_key(held.as_name())?;
+    caller.check_namespace(&held.namespace)?;
     let deadline = Instant::now() + Duration::from_millis(waited.attempt_wait_ms(wait_ms.unwrap_or(0)));
-    let held = LockToken { namespace, name, token };
     let updated = request_stop(&app, &caller, &held).await?;
     if updated {
         // The stop is already committed, so report `OutcomeUnknown` instead of a "nothing was done" error.
@@ -71,7 +72,7 @@ async fn stop(
 
 /// Asks the holder of `held.token` to stop. Returns false if that token does not hold the key.
 async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bool, Failure> {
-    let key = app.read(Consistency::Linearizable).await?.view.key(&held.namespace, &held.name)?;
+    let key = app.read(Consistency::Linearizable).await?.view.key(held.as_name())?;
     let Some(key) = key.filter(|key| key.token == held.token) else { return Ok(false) };
     let Some(id) = key.backend_id() else {
         caller.check_template(None)?;
@@ -92,9 +93,8 @@ async fn request_stop(app: &App, caller: &Caller, held: &LockToken) -> Result<bo
 
 /// Waits until `held` no longer holds its key. Local reads suffice, since this replica has seen it held.
 async fn until_ended(app: &App, held: &LockToken, deadline: Instant) -> Result<(), Failure> {
-    let LockToken { namespace, name, token } = held;
-    let mut freed = app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
-    while app.store.local().view.key(namespace, name)?.is_some_and(|key| key.token == *token) {
+    let mut freed = app.wakeups.subscribe(Topic::key(held.as_name()));
+    while app.store.local().view.key(held.as_name())?.is_some_and(|key| key.token == held.token) {
         tokio::select! {
             () = freed.changed() => {}
             () = sleep_until(deadline) => {

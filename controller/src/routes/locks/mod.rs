@@ -35,8 +35,8 @@ use holdfast_state::entry::{Refusal, WasHeld};
 use holdfast_state::files::FileReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
-use holdfast_tables::ClusterRecord;
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
+use holdfast_tables::{ClusterRecord, FencingToken, KeyName};
 use queue::{LockWait, looks_held};
 use std::time::Duration;
 
@@ -185,8 +185,8 @@ async fn begin(
 fn is_for_backends(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
     let view = app.store.local().view;
     Ok(view.files(key)?.is_some_and(|files| !files.is_deleted())
-        || view.alarm(&key.namespace, &key.name)?.is_some()
-        || !view.key_settings(&key.namespace, &key.name)?.hosts.is_empty())
+        || view.alarm(key.as_name())?.is_some()
+        || !view.key_settings(key.as_name())?.hosts.is_empty())
 }
 
 fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
@@ -207,7 +207,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
     // Always try on a follower if the call cannot queue, since the follower may not know of a release yet.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
-    is_unsure || (app.turns.count(&key.namespace, &key.name) == 0 && !looks_held(app, key))
+    is_unsure || (app.turns.count(key.as_name()) == 0 && !looks_held(app, key))
 }
 
 /// Proposes the lock request, and queues while the key is held. Never refuses a request without proposing it,
@@ -265,10 +265,10 @@ async fn take_lock(
 ///
 /// The program counts from when it sent the request, so the wait is added to each deadline, less a tenth for
 /// two clocks that are 5 % off in opposite directions.
-pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
+pub fn granted(token: FencingToken, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {
-        token,
+        token: token.0,
         renew_in_ms: lease.renew_ms + waited_ms,
         soft_in_ms: lease.soft_terminate_ms + waited_ms,
         hard_in_ms: lease.hard_terminate_ms + waited_ms,
@@ -276,9 +276,9 @@ pub fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
 }
 
 fn held(caller: &Caller, HeldLock { name, namespace, token }: HeldLock) -> Result<LockToken, Failure> {
-    check_key(&name, &namespace)?;
+    check_key(KeyName { namespace: &namespace, name: &name })?;
     caller.check_namespace(&namespace)?;
-    Ok(LockToken { namespace, name, token })
+    Ok(LockToken { namespace, name, token: FencingToken(token) })
 }
 
 /// Renews a lock. Ignores `Idempotency-Key`, since a replay would describe an older renewal.
@@ -335,9 +335,10 @@ async fn withdraw(
     write: Write,
 ) -> Result<Json<ReleaseResult>, Failure> {
     let WithdrawClaim { name, namespace, claim } = write.json()?;
-    check_key(&name, &namespace)?;
+    let key = KeyName { namespace: &namespace, name: &name };
+    check_key(key)?;
     caller.check_namespace(&namespace)?;
-    let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
+    let what = Withdrawal::Claim(claim_id(key, claim.as_bytes()));
     free(&app, Command::Withdraw { namespace, name, what }).await.map(Json)
 }
 
@@ -381,7 +382,7 @@ mod tests {
             let lease = LeaseConfig::of_ttl(ttl_ms);
             // The controller receives the request after `sent_ms`, and asks for the key after the wait.
             let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
-            let granted = granted(7, &lease, measured);
+            let granted = granted(FencingToken(7), &lease, measured);
             let acquired_ms = (sent_ms + waited_ms + answered_ms) as f64;
             let ended_ms = granted.hard_in_ms as f64 / program + lease.kill_ms() as f64;
             let expired_ms = acquired_ms + lease.expiry_ms as f64 / leader;

@@ -17,6 +17,7 @@ use holdfast_api::limits::{ROUND_ID_BYTES_MAX, ROUND_LOCKS_MAX};
 use holdfast_api::lock::{RenewLocks, RenewedLocks, SharedLease};
 use holdfast_keys::{Grant, LockClient, LockToken, RenewKey, RenewOutcome};
 use holdfast_state::log::{Command, RenewalPlan};
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::BTreeMap;
 
 /// Maximum concurrent one-by-one renewals, the fallback for locks that belong to another renewal batch.
@@ -44,12 +45,14 @@ async fn renew_round(
     let RenewLocks { round, namespace, mut keys } = request;
     caller.check_namespace(&namespace)?;
     let formed = app.cluster().await?.lease;
-    let client = LockClient { id: claim_id(&namespace, "", round.as_bytes()), namespace };
+    let id = claim_id(KeyName { namespace: &namespace, name: "" }, round.as_bytes());
+    let client = LockClient { id, namespace };
     // Deduplicate the locks, so that repeating one does not cost extra log entries.
     keys.sort_unstable_by(|a, b| (a.token, &a.name).cmp(&(b.token, &b.name)));
     keys.dedup();
     let tokens = Vec::from_iter(keys.iter().map(|key| key.token));
-    let keys = Vec::from_iter(keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(key.token) }));
+    let keys = keys.into_iter().map(|key| RenewKey { id: key.name, token: Some(FencingToken(key.token)) });
+    let keys = Vec::from_iter(keys);
     let mut outcomes = renew_together(&app, &client, &Vec::from_iter(&keys)).await?;
 
     let of_other_rounds = Vec::from_iter((0..keys.len()).filter(|at| outcomes[*at] == RenewOutcome::Unknown));
@@ -57,7 +60,7 @@ async fn renew_round(
         let lock = |at: usize| LockToken {
             namespace: client.namespace.clone(),
             name: keys[at].id.clone(),
-            token: tokens[at],
+            token: FencingToken(tokens[at]),
         };
         let renewed = try_join_all(positions.iter().map(|at| renew_alone(&app, lock(*at), formed))).await?;
         for (at, outcome) in positions.iter().zip(renewed) {
@@ -81,8 +84,8 @@ fn check(RenewLocks { round, namespace, keys }: &RenewLocks) -> Result<(), Failu
         );
         return Err(Failure::invalid("keys", problem));
     }
-    check_key("any", namespace)?;
-    keys.iter().try_for_each(|key| check_key(&key.name, ""))
+    check_key(KeyName { namespace, name: "any" })?;
+    keys.iter().try_for_each(|key| check_key(KeyName { namespace: "", name: &key.name }))
 }
 
 async fn renew_together(

@@ -4,8 +4,8 @@ use crate::files::FileReads;
 use crate::templates::TemplateReads;
 use easy_ext::ext;
 use holdfast_tables::{ReadState, StateError, Table, View, key_of, row_keys};
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{HomeState, OnLoss, SaveProblemKind, Writes};
+use holdfast_types::{DroneId, FencingToken, KeyConfig, KeyName};
 
 /// The state of the writes that an [`UnsavedAlarm`] is waiting to see saved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub enum AlarmResults {
     /// The writes are saved, an operator deleted the files, or the alarm's template was deleted.
     Settled,
     /// The backend with fencing token `token` is running on the working copy that has the writes.
-    InUse { token: u64 },
+    InUse { token: FencingToken },
     /// The writes are on the key's home drone, which has yet to save them.
     AtHome,
     /// The key has restarted without the writes, or its next start would.
@@ -27,23 +27,23 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns a key's alarm, unless its template was deleted.
-    fn alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
-        let Some(alarm) = self.stored_alarm(namespace, name)? else { return Ok(None) };
+    fn alarm(&self, key: KeyName) -> Result<Option<AlarmRecord>, StateError> {
+        let Some(alarm) = self.stored_alarm(key)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    fn stored_alarm(&self, namespace: &str, name: &str) -> Result<Option<AlarmRecord>, StateError> {
-        self.read(Table::Alarms, &row_keys::pair(namespace, name))
+    fn stored_alarm(&self, key: KeyName) -> Result<Option<AlarmRecord>, StateError> {
+        self.read(Table::Alarms, &row_keys::key(key))
     }
 
     /// Returns a key's finished alarm whose backend's writes await a save, unless its template was deleted.
-    fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
-        let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
+    fn unsaved_alarm(&self, key: KeyName) -> Result<Option<UnsavedAlarm>, StateError> {
+        let Some(alarm) = self.stored_unsaved_alarm(key)? else { return Ok(None) };
         Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
     }
 
-    fn stored_unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
-        self.read(Table::UnsavedAlarms, &row_keys::pair(namespace, name))
+    fn stored_unsaved_alarm(&self, key: KeyName) -> Result<Option<UnsavedAlarm>, StateError> {
+        self.read(Table::UnsavedAlarms, &row_keys::key(key))
     }
 
     /// Returns up to `limit` rows of the table `unsaved_alarms`, starting after the row key `after`.
@@ -58,21 +58,20 @@ pub impl<R: ReadState> View<R> {
     /// Returns whether the writes of the backend that ended `alarm` are saved, lost or still pending.
     fn alarm_results(
         &self,
-        namespace: &str,
-        name: &str,
+        key: KeyName,
         alarm: &UnsavedAlarm,
         now_ms: u64,
     ) -> Result<AlarmResults, StateError> {
-        let key = KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
+        let key = key.with_tag("");
         let record = self.files(&key)?.unwrap_or_default();
         if record.is_deleted() || !self.has_template(&alarm.template, alarm.template_id)? {
             return Ok(AlarmResults::Settled);
         }
         let epoch = self.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
-        let token = match record.writes_of(alarm.token, epoch) {
+        let token = match record.writes_of(alarm.token.0, epoch) {
             Writes::Saved => return Ok(AlarmResults::Settled),
             Writes::Lost | Writes::Unknown => return Ok(AlarmResults::Lost),
-            Writes::AtHome { token } => token,
+            Writes::AtHome { token } => FencingToken(token),
         };
         if self.held_key(&key, now_ms)?.is_some_and(|held| held.token == token) {
             return Ok(AlarmResults::InUse { token });
@@ -99,9 +98,9 @@ pub impl<R: ReadState> View<R> {
     /// Returns a backend's record if, at `now_ms`, it holds its key on drone `drone_id` with `token`.
     fn holding_backend(
         &self,
-        drone_id: i32,
+        drone_id: DroneId,
         backend_id: &str,
-        token: u64,
+        token: FencingToken,
         now_ms: u64,
     ) -> Result<Option<BackendRecord>, StateError> {
         let Some(backend) = self.backend(backend_id)?.filter(|it| it.drone.id == drone_id) else {

@@ -13,7 +13,7 @@ use super::records::{BackendRecord, SubdomainRecord};
 use super::writes::forget_supplied_ids;
 use crate::entry::{CommandResult, Context, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
-use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_tables::{FencingToken, ReadState, StateError, Table, count_down, damaged, row_keys};
 
 fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))
@@ -54,7 +54,7 @@ pub(crate) fn index_backend(
                 forget_supplied_ids(cx, u64::MAX, 1)?;
             }
             cx.progress.supplied_ids += 1;
-            SubdomainRecord { first_token: u64::MAX, ..SubdomainRecord::default() }
+            SubdomainRecord { first_token: FencingToken(u64::MAX), ..SubdomainRecord::default() }
         }
     };
     // Give the subdomain to the namespace of its oldest backend. Backends may be indexed out of order.

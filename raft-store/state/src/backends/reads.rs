@@ -6,7 +6,7 @@ use holdfast_tables::codec::decode;
 use holdfast_tables::{
     ConsistentState, ReadState, StateError, Table, View, damaged, follow, name_of, row_keys, text,
 };
-use holdfast_types::{BackendStatus, KeyConfig};
+use holdfast_types::{BackendStatus, FencingToken, KeyConfig};
 
 /// A page of backends with their ids, and the cursor of the next page if there is one.
 pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
@@ -14,7 +14,7 @@ pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
 #[ext(BackendReads)]
 pub impl<R: ReadState> View<R> {
     /// Returns the namespace, name and token of each key in `renewal`, except any that have left its group.
-    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
+    fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, FencingToken)>, StateError> {
         let of_backend = |id: &str, token| {
             Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
         };
@@ -66,7 +66,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns true if the backend holds its key and is still `scheduled`.
     fn awaits_start(&self, id: &str, backend: &BackendRecord) -> Result<bool, StateError> {
-        let key = self.key(&backend.key.namespace, &backend.key.name)?;
+        let key = self.key(backend.key.as_name())?;
         let holds_key = key.is_some_and(|key| key.backend_id() == Some(id) && key.token == backend.token);
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
     }
@@ -96,7 +96,7 @@ pub impl<R: ReadState> View<R> {
 
     /// Returns a key's record, unless the key is free or expired at `now_ms`.
     fn held_key(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<KeyRecord>, StateError> {
-        Ok(self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms))
+        Ok(self.key(key.as_name())?.filter(|record| record.expires_at_ms > now_ms))
     }
 
     /// Returns the id and record of the backend that holds `key`. Refuses one from a different `template`.
@@ -183,7 +183,7 @@ pub impl<R: ReadState> View<R> {
     /// Returns the backend that holds `key`, or else its last backend if that record still exists. For a key
     /// freed below format level 3, the last backend is known only if it failed to start.
     fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
-        let held = self.key(&key.namespace, &key.name)?;
+        let held = self.key(key.as_name())?;
         let Some(id) = held.as_ref().and_then(KeyRecord::backend_id) else {
             return recorded_last_backend(self, key);
         };
@@ -220,7 +220,7 @@ fn recorded_last_backend(
     view: &View<impl ReadState>,
     key: &KeyConfig,
 ) -> Result<Option<(String, BackendRecord)>, StateError> {
-    let row = view.0.get(Table::FailedStarts, &row_keys::pair(&key.namespace, &key.name))?;
+    let row = view.0.get(Table::FailedStarts, &row_keys::key(key.as_name()))?;
     let Some(id) = row.map(text).transpose()? else { return Ok(None) };
     Ok(view.backend(&id)?.map(|backend| (id, backend)))
 }

@@ -18,19 +18,19 @@ use super::commands::Listed;
 use super::limits::LISTED_PER_ENTRY_MAX;
 use crate::backends::{BackendReads, DroneReads, DroneRecord, Presence};
 use holdfast_tables::{ReadState, StateError, View};
-use holdfast_types::{BackendStatus, ListedBackend};
+use holdfast_types::{BackendStatus, DroneId, FencingToken, ListedBackend};
 use std::collections::BTreeMap;
 
 /// A session's backend list, as far as it has been received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Listing {
-    drone_id: i32,
+    drone_id: DroneId,
     session: String,
     data_id: Option<String>,
     /// Whether the drone may reconnect without listing its backends. If so, kill orders must be stored.
     may_resume: bool,
     /// The drone's recorded backends that it has not listed so far, with their fencing tokens.
-    absent: BTreeMap<String, u64>,
+    absent: BTreeMap<String, FencingToken>,
     ending: Vec<String>,
     received: Vec<String>,
     not_held: Vec<String>,
@@ -49,7 +49,7 @@ impl Listing {
     /// Begins receiving the backend list of `drone`. `view` must include the session's registration.
     pub fn begin<R: ReadState>(
         view: &View<R>,
-        drone_id: i32,
+        drone_id: DroneId,
         drone: &DroneRecord,
     ) -> Result<Self, StateError> {
         let backends = view.drone_backends(drone_id, None, usize::MAX)?;
@@ -60,7 +60,7 @@ impl Listing {
             may_resume: drone.own_leases,
             absent: backends
                 .into_iter()
-                .filter(|(_, token)| *token < drone.session.registered_index)
+                .filter(|(_, token)| token.index() < drone.session.registered_index)
                 .collect(),
             ..Self::default()
         })
@@ -77,7 +77,7 @@ impl Listing {
                 item.state.as_ref().is_some_and(|state| state.status() == BackendStatus::Terminated);
             let known = view.backend(&item.backend)?.filter(|backend| {
                 backend.drone.id == self.drone_id
-                    && item.token.is_none_or(|token| token == backend.token)
+                    && item.token.is_none_or(|token| token == backend.token.0)
                     // A backend started on another disk does not run here, even if its files were copied.
                     && backend.drone.data_id == self.data_id
             });
@@ -137,8 +137,8 @@ mod tests {
             (LISTED_PER_ENTRY_MAX + 1, 2, vec![LISTED_PER_ENTRY_MAX, 1, 2]),
         ] {
             let listing = Listing {
-                drone_id: 1,
-                absent: (0..absent).map(|at| (format!("a{at}"), at as u64)).collect(),
+                drone_id: DroneId(1),
+                absent: (0..absent).map(|at| (format!("a{at}"), FencingToken(at as u64))).collect(),
                 ending: (0..ending).map(|at| format!("e{at}")).collect(),
                 ..Listing::default()
             };
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn what_the_state_does_not_know_is_to_end_unless_it_has_ended() {
         let view = View(MemState::default());
-        let mut listing = Listing { drone_id: 1, ..Listing::default() };
+        let mut listing = Listing { drone_id: DroneId(1), ..Listing::default() };
         let item = |backend: &str, state| ListedBackend { backend: backend.into(), token: None, state };
         let ended = holdfast_types::BackendState::Terminated {
             last_status: BackendStatus::Ready,

@@ -15,7 +15,7 @@ use crate::entry::{Context, ReportOutcome, SPAWN_SUB};
 use holdfast_keys::{KeyReads, release};
 use holdfast_tables::codec::FORMAT_LEVEL_LATE_ENDS;
 use holdfast_tables::{StateError, Table, row_keys};
-use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, DroneId, TerminationKind, TerminationReason};
 
 pub(crate) fn report_states(
     cx: &mut Context,
@@ -48,7 +48,7 @@ pub(crate) fn report_states(
 /// Applies one report, and also returns whether `backend` changed. The caller writes the record.
 fn report_one(
     cx: &mut Context,
-    drone_id: i32,
+    drone_id: DroneId,
     drone: &DroneRecord,
     report: &StateReport,
     backend: &mut BackendRecord,
@@ -64,7 +64,7 @@ fn report_one(
     let is_alive = status < BackendStatus::Terminated;
     // Any report acknowledges the spawn, and a terminated backend needs no `Terminate` either.
     if is_alive {
-        delete_action(cx, drone_id, (backend.token, SPAWN_SUB))?;
+        delete_action(cx, drone_id, (backend.token.index(), SPAWN_SUB))?;
     } else {
         delete_actions_of(cx, backend)?;
     }
@@ -110,7 +110,7 @@ fn correct_lost(
         && matches!(reported, BackendState::Terminated { reason: Some(TerminationReason::KeyExpired), .. })
         && backend.lost_at_ms().is_some()
         // Backends that were restored from a backup stay `lost`.
-        && cx.view().restored()?.is_none_or(|restored| backend.token > restored.index);
+        && cx.view().restored()?.is_none_or(|restored| backend.token.index() > restored.index);
     if applies && let Some((_, state)) = backend.history.last_mut() {
         *state = reported.clone();
         backend_changed(cx, id);
@@ -125,16 +125,15 @@ fn release_key_of(cx: &mut Context, id: &str, backend: &mut BackendRecord) -> Re
         return mark_leaving(cx, id, backend);
     }
     index_terminated(cx, id, backend);
-    let namespace = &backend.key.namespace;
-    let name = &backend.key.name;
-    if let Some(key) = cx.view().key(namespace, name)?
+    let name = backend.key.as_name();
+    if let Some(key) = cx.view().key(name)?
         && key.backend_id() == Some(id)
         && key.token == backend.token
     {
-        release(cx, namespace, name, &key)?;
-        prepare_next_start(cx, namespace, name, &key, Some(backend))?;
+        release(cx, name, &key)?;
+        prepare_next_start(cx, name, &key, Some(backend))?;
         if backend.failed_to_start() {
-            cx.txn.put(Table::FailedStarts, row_keys::pair(namespace, name), id.as_bytes().to_vec());
+            cx.txn.put(Table::FailedStarts, row_keys::key(name), id.as_bytes().to_vec());
             backend.failed_starts = backend.failed_starts.saturating_add(1);
         } else {
             backend.failed_starts = 0;

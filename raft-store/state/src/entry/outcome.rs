@@ -1,7 +1,7 @@
 use bincode::{Decode, Encode};
 use holdfast_keys::{KeyRefusal, RenewOutcome};
 use holdfast_types::files::{FilesRecord, SaveId, Verdict};
-use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
+use holdfast_types::{BackendState, DroneId, FencingToken, KeyConfig, LeaseConfig, TerminationKind};
 
 /// The encoded result of a command (see `results.rs`). Its layout must stay compatible, because controllers
 /// send it to each other and idempotency records store it.
@@ -20,7 +20,7 @@ pub enum Outcome {
     /// One outcome per renewal, in order.
     Renewed(Vec<RenewOutcome>),
     Registered {
-        drone_id: i32,
+        drone_id: DroneId,
     },
     Updated(bool),
     /// One outcome per state report, in order. Empty if the drone has a newer session.
@@ -34,7 +34,7 @@ pub enum Outcome {
     },
     /// A program has locked the key. The lease's deadlines count from when the program sent its request.
     Locked {
-        token: u64,
+        token: FencingToken,
         lease: LeaseConfig,
     },
     /// The key has a custom ttl, and was [acquired](Self::Acquired) or [found held](Self::Found).
@@ -58,7 +58,7 @@ pub struct Holder {
     pub backend_id: String,
     pub cluster: String,
     pub drone: String,
-    pub token: u64,
+    pub token: FencingToken,
     pub state: BackendState,
     /// The hardest termination that has been requested.
     pub termination_asked: Option<TerminationKind>,

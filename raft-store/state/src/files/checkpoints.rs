@@ -150,11 +150,11 @@ pub(super) fn apply_checkpoint(
                 view.usable_template(&key.namespace, name)?;
             }
             // Refuse a new owner while a backend starts, since opening the files would overwrite the owner.
-            if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token != record.generation.token) {
+            if view.held_key(key, cx.now_ms)?.is_some_and(|held| held.token.0 != record.generation.token) {
                 return refused("the key is starting or locked; try again, or stop it first");
             }
             record.checkpoints.template.clone_from(template);
-            if let Some(keep) = view.key_rules(&key.namespace, &key.name)?.keep {
+            if let Some(keep) = view.key_rules(key.as_name())?.keep {
                 end_back_off(cx, key, &keep.template)?;
             }
         }

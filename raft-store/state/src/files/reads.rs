@@ -4,17 +4,17 @@ use crate::backends::{BackendRecord, DroneReads, DroneRecord};
 use easy_ext::ext;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_LATE_HOMES, FORMAT_LEVEL_UNSAVED_MOVES};
 use holdfast_tables::{ReadState, StateError, Table, View, damaged, key_of, row_keys};
-use holdfast_types::KeyConfig;
 use holdfast_types::files::{FilesRecord, Home, HomeState, SaveProblemKind};
+use holdfast_types::{DroneId, KeyConfig};
 
 #[ext(FileReads)]
 pub impl<R: ReadState> View<R> {
     fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
-        self.read(Table::Files, &row_keys::pair(&key.namespace, &key.name))
+        self.read(Table::Files, &row_keys::key(key.as_name()))
     }
 
     /// Returns up to `limit` files records in `start..end`. The bounds are
-    /// [`holdfast_tables::row_keys::pair`]s.
+    /// [`holdfast_tables::row_keys::key`]s.
     fn files_from(
         &self,
         start: &[u8],
@@ -65,7 +65,7 @@ pub impl<R: ReadState> View<R> {
     }
 
     /// Returns the key's home drone, which last wrote its files, if it still has the same data directory.
-    fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
+    fn home_drone(&self, home: &Home) -> Result<Option<(DroneId, DroneRecord)>, StateError> {
         let drone = self.drone_by_name(&home.cluster, &home.drone)?;
         Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
     }
@@ -99,7 +99,7 @@ pub impl<R: ReadState> View<R> {
             return Ok(false);
         }
         let record = self.files(&backend.key)?.unwrap_or_default();
-        if record.generation.token == backend.token && !record.needs_marker {
+        if record.generation.token == backend.token.0 && !record.needs_marker {
             return Ok(false);
         }
         let lacks_store = drone.scheduling().condition.files.as_ref().is_some_and(|it| it.problem.is_some());

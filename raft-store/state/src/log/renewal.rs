@@ -15,14 +15,14 @@ use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
 };
-use holdfast_tables::{ReadState, StateError, View};
+use holdfast_tables::{DroneId, ReadState, StateError, View};
 
 /// Maximum number of keys in one renewal command, so that one drone's log entry does not delay other drones.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are identified by position, so every method must get the same `keys`.
 #[derive(Debug, Clone)]
-pub struct RenewalPlan<Owner = i32> {
+pub struct RenewalPlan<Owner = DroneId> {
     /// A drone's id, or a [`LockClient`].
     owner: Owner,
     joins: bool,
@@ -49,14 +49,14 @@ struct NamedPage {
 
 impl RenewalPlan {
     /// Plans to renew every key individually, for a drone that sends one request per key.
-    pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
+    pub fn by_name(drone_id: DroneId, keys: &[&RenewKey]) -> Self {
         let mut plan = Self { joins: false, ..Self::empty(drone_id, keys) };
         plan.name(keys, (0..keys.len()).collect());
         plan
     }
 
-    pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
-        Self::empty(drone_id, keys).in_rounds(view, drone_id.into(), keys)
+    pub fn new<R: ReadState>(view: &View<R>, id: DroneId, keys: &[&RenewKey]) -> Result<Self, StateError> {
+        Self::empty(id, keys).in_rounds(view, id.into(), keys)
     }
 
     /// Returns the commands to propose next, in order. Each is safe to apply twice.

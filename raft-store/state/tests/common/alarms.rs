@@ -7,6 +7,7 @@ use holdfast_state::log::Command;
 use holdfast_tables::codec::decode;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_tables::{MemState, ReadState, Table, View, row_keys};
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub fn wake(name: &str, template: &str, at_ms: u64) -> Command {
@@ -21,7 +22,13 @@ pub fn cancel(name: &str, only: Option<&str>) -> Command {
 
 pub fn by_holder(drone_id: i32, backend_id: &str, token: u64, sequence: u64, at_ms: Option<u64>) -> Command {
     let backend_id = backend_id.to_owned();
-    Command::Alarm(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms })
+    Command::Alarm(AlarmCommand::ByHolder {
+        drone_id: DroneId(drone_id),
+        backend_id,
+        token: FencingToken(token),
+        sequence,
+        at_ms,
+    })
 }
 
 pub fn ring(wall_ms: u64) -> Command {
@@ -45,11 +52,11 @@ pub(super) fn tables_agree(state: &MemState) {
     let mut namespaces: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for (row, bytes) in rows(Table::Alarms) {
         let alarm: AlarmRecord = decode(&bytes).unwrap();
-        let (namespace, name) = row_keys::split_pair(&row).unwrap();
-        *namespaces.entry(row_keys::pair(namespace, "")).or_default() += 1;
+        let key = row_keys::split_key(&row).unwrap();
+        *namespaces.entry(row_keys::pair(key.namespace, "")).or_default() += 1;
         let indexed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
         let entry = row_keys::due_start(&alarm.template, alarm.template_id, indexed_at_ms, &row);
-        let is_void = view.alarm(namespace, name).unwrap().is_none();
+        let is_void = view.alarm(key).unwrap().is_none();
         if is_void || alarm.rung_index.is_none() {
             let of = row_keys::template_version(&alarm.template, alarm.template_id);
             let cursor = state.get(Table::AlarmCursors, &of).unwrap();
@@ -60,7 +67,7 @@ pub(super) fn tables_agree(state: &MemState) {
             assert!(counts.should_ring(0), "the void {alarm:?} would stay: {counts:?}");
         }
         if alarm.rung_index.is_some() {
-            assert!(view.key_rules(namespace, name).unwrap().keep.is_some(), "{alarm:?} keeps no key");
+            assert!(view.key_rules(key).unwrap().keep.is_some(), "{alarm:?} keeps no key");
             rung.insert(row, alarm);
         } else {
             assert!(counts.should_ring(indexed_at_ms), "{alarm:?} would be late: {counts:?}");

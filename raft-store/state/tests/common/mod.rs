@@ -29,10 +29,11 @@ use holdfast_tables::clock::Stamp;
 use holdfast_tables::codec::{FORMAT_LEVEL_MAX, decode};
 use holdfast_tables::old_levels::FORMAT_LEVEL_PLACEMENT;
 use holdfast_tables::{MemState, Position, ProgressRecord, Table, Txn, View, Writes, row_keys};
-use holdfast_types::ListedBackend;
 use holdfast_types::{
-    BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
+    BackendState, BackendStatus, DroneId, FencingToken, KeyConfig, Labels, LeaseConfig, Offer,
+    TerminationKind, TerminationReason,
 };
+use holdfast_types::{KeyName, ListedBackend};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The lease of most tests: 30 / 40 / 50 / 60 s.
@@ -128,6 +129,11 @@ pub fn form(lease: LeaseConfig, terminated_keep_ms: u64) -> Command {
     })
 }
 
+/// Names a key of the default namespace.
+pub fn key_named(name: &str) -> KeyName<'_> {
+    KeyName { namespace: "", name }
+}
+
 pub fn key(name: &str, tag: &str) -> KeyConfig {
     KeyConfig { name: name.to_owned(), namespace: String::new(), tag: tag.to_owned() }
 }
@@ -148,7 +154,7 @@ pub fn spawn(backend_id: &str, candidates: &[i32]) -> Spawn {
         cluster: "c".to_owned(),
         pool: String::new(),
         labels: Labels::new(),
-        candidates: candidates.to_vec(),
+        candidates: candidates.iter().copied().map(DroneId).collect(),
         launch: Launch::default(),
         lifetime_limit_seconds: None,
         max_idle_seconds: None,
@@ -229,7 +235,12 @@ pub fn register_from(
 }
 
 pub fn heartbeat(drone_id: i32, session: &str, local_time_ms: i64) -> HeartbeatItem {
-    HeartbeatItem { drone_id, session: session.to_owned(), local_time_ms, clock_error_ppm: None }
+    HeartbeatItem {
+        drone_id: DroneId(drone_id),
+        session: session.to_owned(),
+        local_time_ms,
+        clock_error_ppm: None,
+    }
 }
 
 pub fn report(
@@ -240,15 +251,19 @@ pub fn report(
     token: Option<u64>,
 ) -> Command {
     from_drone(FromDrone::ReportStates(ReportStates {
-        drone_id,
+        drone_id: DroneId(drone_id),
         session: session.to_owned(),
-        reports: vec![StateReport { backend_id: backend_id.to_owned(), state, token }],
+        reports: vec![StateReport {
+            backend_id: backend_id.to_owned(),
+            state,
+            token: token.map(FencingToken),
+        }],
     }))
 }
 
 pub fn renew(drone_id: i32, backend_id: &str, token: Option<u64>) -> Command {
-    let keys = vec![RenewKey { id: backend_id.to_owned(), token }];
-    from_drone(FromDrone::Renew(Renew { drone_id, keys }))
+    let keys = vec![RenewKey { id: backend_id.to_owned(), token: token.map(FencingToken) }];
+    from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
 }
 
 /// An entry with one command of one drone.
@@ -258,8 +273,8 @@ pub fn from_drone(command: FromDrone) -> Command {
 
 /// A complete list of a drone's session, as the controller that has it compares it with the state.
 pub fn list(view: &View<&MemState>, drone_id: i32, backends: &[ListedBackend]) -> Differences {
-    let drone = view.drone(drone_id).unwrap().unwrap();
-    let mut listing = Listing::begin(view, drone_id, &drone).unwrap();
+    let drone = view.drone(DroneId(drone_id)).unwrap().unwrap();
+    let mut listing = Listing::begin(view, DroneId(drone_id), &drone).unwrap();
     listing.page(view, backends).unwrap();
     listing.finish()
 }
@@ -350,7 +365,7 @@ pub fn tables_agree(state: &MemState) {
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
         let (namespace, name_of_key) = row_keys::split_pair(name).unwrap();
-        if let Some((renewer, id)) = key.paged(namespace, name_of_key) {
+        if let Some((renewer, id)) = key.paged(KeyName { namespace, name: name_of_key }) {
             let lease = leases.remove(&(renewer.page(id), id.to_owned())).unwrap();
             let rounds = View(state).rounds(renewer).unwrap();
             assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
@@ -361,14 +376,14 @@ pub fn tables_agree(state: &MemState) {
             );
         } else {
             let entry = row_keys::timed(key.indexed_at_ms, name);
-            assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
+            assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.0.to_be_bytes()[..]));
             assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
             indexed.insert(entry);
         }
         let KeyHolder::Backend { id, drone_id } = &key.holder else { continue };
         let backend = &backends[id];
         assert_eq!((backend.token, backend.drone.id), (key.token, *drone_id));
-        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), name);
+        assert_eq!(row_keys::key(backend.key.as_name()), name);
         assert!(
             backend.state().status() < BackendStatus::Terminated
                 || backend.drone.data_id.is_none() && backend.drone.presence == Presence::Leaving,
@@ -380,7 +395,7 @@ pub fn tables_agree(state: &MemState) {
     assert_eq!(progress.keys_held, table(Table::Keys).len() as u64);
 
     // Live backends hold their keys and are counted by their drones; the others are indexed to be swept.
-    let mut live: BTreeMap<i32, u64> = BTreeMap::new();
+    let mut live: BTreeMap<DroneId, u64> = BTreeMap::new();
     let mut of_drones = BTreeMap::new();
     let mut terminated = BTreeSet::new();
     let mut supplied = BTreeSet::new();
@@ -393,10 +408,8 @@ pub fn tables_agree(state: &MemState) {
         }
         assert!(has_ranks || backend.start.is_none(), "levels 1 and 2 cannot store {backend:?}");
         assert!(backend.history.windows(2).all(|w| w[0].1.status() < w[1].1.status() && w[0].0 <= w[1].0));
-        let held_by_it = View(state)
-            .key(&backend.key.namespace, &backend.key.name)
-            .unwrap()
-            .is_some_and(|key| key.backend_id() == Some(id));
+        let held_by_it =
+            View(state).key(backend.key.as_name()).unwrap().is_some_and(|key| key.backend_id() == Some(id));
         if backend.state().status() == BackendStatus::Terminated {
             if held_by_it {
                 continue;
@@ -405,8 +418,10 @@ pub fn tables_agree(state: &MemState) {
         } else {
             assert!(held_by_it, "the live backend {id} has no key");
             *live.entry(backend.drone.id).or_default() += 1;
-            of_drones
-                .insert(row_keys::drone_backend(backend.drone.id, id), backend.token.to_be_bytes().to_vec());
+            of_drones.insert(
+                row_keys::drone_backend(backend.drone.id, id),
+                backend.token.0.to_be_bytes().to_vec(),
+            );
         }
     }
     let indexed: BTreeMap<Vec<u8>, Vec<u8>> =
@@ -466,7 +481,7 @@ pub fn tables_agree(state: &MemState) {
             assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");
         }
         assert_eq!(View(state).drone_by_name(&drone.cluster, &drone.name).unwrap().unwrap().0, id);
-        assert!(id <= progress.last_drone_id);
+        assert!(id <= DroneId(progress.last_drone_id));
         let indexed_at_ms = drone.heard_indexed_at_ms.unwrap();
         assert!(
             drone.heard_at_ms() < indexed_at_ms + HEARD_REINDEX_MS,
@@ -497,8 +512,8 @@ pub fn tables_agree(state: &MemState) {
         let backend = &backends[std::str::from_utf8(id).unwrap()];
         assert!(has_ranks || (backend.failed_starts > 0 && backend.failed_to_start()));
         assert_eq!(backend.state().status(), BackendStatus::Terminated);
-        assert_eq!(row_keys::pair(&backend.key.namespace, &backend.key.name), key);
-        let held = View(state).key(&backend.key.namespace, &backend.key.name).unwrap();
+        assert_eq!(row_keys::key(backend.key.as_name()), key);
+        let held = View(state).key(backend.key.as_name()).unwrap();
         assert!(held.is_none_or(|held| has_ranks && held.backend_id().is_none()));
     }
 
@@ -510,7 +525,7 @@ pub fn tables_agree(state: &MemState) {
         let (index, sub) = row_keys::split_action(row_key).unwrap();
         match action.action {
             PendingAction::Spawn { token, .. } => {
-                assert_eq!((token, index, sub), (backend.token, backend.token, 0));
+                assert_eq!((token, index, sub), (backend.token, backend.token.index(), 0));
                 assert_eq!(backend.state().status(), BackendStatus::Scheduled, "{}", action.backend_id);
             }
             PendingAction::Terminate { .. } => assert_eq!(backend.terminate_action, Some((index, sub))),

@@ -7,7 +7,7 @@ use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::files::{self, STORE};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{CONNECT, keep, put, start, template};
-use crate::common::{LEASE, key};
+use crate::common::{LEASE, key, key_named};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_state::alarms::{AlarmReads, AlarmRecord, LATER_ALARMS_MAX, LaterAlarm};
 use holdfast_state::backends::{BACK_OFF_MS_MAX, Launch};
@@ -20,7 +20,7 @@ use holdfast_state::templates::Template;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS};
 use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, SaveKind, Verdict};
-use holdfast_types::{StartCause, TerminationKind, TerminationReason};
+use holdfast_types::{DroneId, FencingToken, StartCause, TerminationKind, TerminationReason};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use proptest::strategy::ValueTree;
@@ -231,7 +231,7 @@ impl World {
 
     /// Who holds a key is checked by the model of leases.
     fn held(&self, key: Name) -> Option<KeyRecord> {
-        self.fleet.replica.view().key("", key).unwrap()
+        self.fleet.replica.view().key(key_named(key)).unwrap()
     }
 
     /// Returns whether the template exists, and did so at the log index `known_at`.
@@ -338,7 +338,7 @@ impl World {
     }
 
     fn change_files(&mut self, name: Name, drone_id: i32, change: FilesChange) {
-        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (drone_id, data_id));
+        let drone = self.fleet.drone(drone_id).data_id.map(|data_id| (DroneId(drone_id), data_id));
         let command = files::command(STORE, 1, FilesAction::Change { key: key(name, ""), drone, change });
         let outcome = self.fleet.apply(command);
         assert!(matches!(outcome, Outcome::Files(Verdict::Done, _)), "{outcome:?}");
@@ -368,7 +368,7 @@ impl World {
                 let kind = if is_running { SaveKind::Running } else { SaveKind::End };
                 let save =
                     Save { id: SaveId::next(generation, parent, 0), kind, as_of_ms: 0, bytes: 0, files: 0 };
-                self.change_files(key, drone_id, FilesChange::Commit { parent, save });
+                self.change_files(key, drone_id.0, FilesChange::Commit { parent, save });
                 let is_asked = event == FilesEvent::RequestedSave;
                 if is_asked {
                     self.fleet.apply(settle(key, Some(asked_index)));
@@ -387,12 +387,12 @@ impl World {
                 self.lose_unsaved(key);
                 self.change_files(
                     key,
-                    drone_id,
+                    drone_id.0,
                     FilesChange::Rebooted { generation, head: record.head_id() },
                 );
             }
             FilesEvent::Silence => {
-                self.fleet.silent = Some(drone_id);
+                self.fleet.silent = Some(drone_id.0);
                 self.fleet.advance(LEASE.expiry_ms);
                 self.lose_unsaved(key);
                 self.fleet.apply(settle(key, None));
@@ -410,7 +410,10 @@ impl World {
         let at = self.backends.len() - 1 - which.index(self.backends.len().min(KEYS.len()));
         let Backend { id, key, template, token, sequence: last, .. } = self.backends[at].clone();
         let old = self.alarms.get(key).cloned();
-        if self.held(key).is_none_or(|held| held.token != token || held.expires_at_ms <= self.fleet.now_ms) {
+        if self
+            .held(key)
+            .is_none_or(|held| held.token != FencingToken(token) || held.expires_at_ms <= self.fleet.now_ms)
+        {
             self.events.push("changed by a former holder");
         } else if last >= Some(sequence) {
             self.events.push("changed with a stale sequence");
@@ -467,10 +470,10 @@ impl World {
 
     fn end(&mut self, key: Name, end: End) {
         let Some(held) = self.held(key) else { return };
-        let at = self.backends.iter().position(|it| it.token == held.token).unwrap();
+        let at = self.backends.iter().position(|it| it.token == held.token.0).unwrap();
         let Backend { id, is_for_alarm, mut ended_ms, .. } = self.backends[at].clone();
         if let Some(rung_index) = self.alarms.get(key).and_then(|alarm| alarm.rung_index) {
-            let is_its_work = is_for_alarm && rung_index < held.token;
+            let is_its_work = is_for_alarm && rung_index < held.token.0;
             if is_its_work && end == End::Clean {
                 let done = self.alarms.remove(key).unwrap();
                 self.add(key, &done, done.later.clone());
@@ -512,14 +515,18 @@ fn alarms_ring_change_and_end_only_for_their_reasons() {
             let view = world.fleet.replica.view();
             let so_far = &ops[..=step];
             for key in KEYS {
-                assert_eq!(view.alarm("", key).unwrap().as_ref(), world.alarms.get(key), "{key}: {so_far:?}");
-                let unsaved = view.unsaved_alarm("", key).unwrap().map(|it| (it.at_ms, it.token));
+                assert_eq!(
+                    view.alarm(key_named(key)).unwrap().as_ref(),
+                    world.alarms.get(key),
+                    "{key}: {so_far:?}"
+                );
+                let unsaved = view.unsaved_alarm(key_named(key)).unwrap().map(|it| (it.at_ms, it.token.0));
                 assert_eq!(
                     unsaved,
                     world.unsaved.get(key).map(|it| (it.at_ms, it.token)),
                     "{key}: {so_far:?}"
                 );
-                let rules = view.key_rules("", key).unwrap();
+                let rules = view.key_rules(key_named(key)).unwrap();
                 let kept = rules.operators_keep().map(|keep| keep.template.as_str());
                 assert_eq!(kept, world.kept.get(key).copied(), "{key}: {so_far:?}");
             }

@@ -5,6 +5,7 @@ use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
 use holdfast_keys::{KeyHolder, KeyReads, KeyRecord};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::BTreeMap;
 
 /// All of them.
@@ -23,7 +24,7 @@ pub fn all(sim: &mut Sim) -> Result<(), String> {
 /// A spawn with `egress` is due only at a drone that isolates its backends.
 fn egress_is_enforced(sim: &mut Sim) -> Result<(), String> {
     let view = sim.replica.view();
-    for (id, drone) in view.drones(0, usize::MAX).unwrap() {
+    for (id, drone) in view.drones(DroneId(0), usize::MAX).unwrap() {
         for due in view.due_actions(id, &drone.session.id, None, sim.now_ms(), usize::MAX).unwrap() {
             if matches!(&due.record.action, PendingAction::Spawn { launch, .. } if launch.options().egress.is_some())
             {
@@ -40,7 +41,7 @@ fn egress_is_enforced(sim: &mut Sim) -> Result<(), String> {
 /// No incarnation that was declared lost has a session.
 fn lost_drones_stay_away(sim: &Sim) -> Result<(), String> {
     let view = sim.replica.view();
-    for (id, drone) in view.drones(0, usize::MAX).unwrap() {
+    for (id, drone) in view.drones(DroneId(0), usize::MAX).unwrap() {
         let lost = view.lost_drone(&drone.cluster, &drone.name).unwrap().unwrap_or_default();
         if lost.names(&drone.incarnation) && !drone.session.id.is_empty() {
             return Err(format!("drone {id} was declared lost and is back: {drone:?}"));
@@ -74,7 +75,7 @@ fn invariant_1_exclusion(sim: &Sim) -> Result<(), String> {
 fn invariant_2_tokens_grow(sim: &Sim) -> Result<(), String> {
     for (key, record) in held(sim) {
         let last = sim.gone.get(&key).and_then(|gone| gone.last()).copied().unwrap_or(0);
-        if record.token <= last || record.token > sim.replica.index {
+        if record.token <= FencingToken(last) || record.token > FencingToken(sim.replica.index) {
             return Err(format!("invariant 2: {} has {} after {last}", key_name(key), record.token));
         }
     }
@@ -87,7 +88,7 @@ fn invariant_3_no_early_expiry(sim: &mut Sim) -> Result<(), String> {
     let ended: Vec<(usize, ModelKey)> = sim
         .model
         .iter()
-        .filter(|(key, model)| held.get(key).is_none_or(|record| record.token != model.token))
+        .filter(|(key, model)| held.get(key).is_none_or(|record| record.token != FencingToken(model.token)))
         .map(|(key, model)| (*key, model.clone()))
         .collect();
     for (key, model) in ended {
@@ -107,8 +108,9 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
     for (key, record) in held {
         let model = &sim.model[&key];
         let drone = &sim.drones[model.drone];
-        let same = record.token == model.token
-            && record.holder == KeyHolder::Backend { id: model.backend_id.clone(), drone_id: drone.id }
+        let same = record.token == FencingToken(model.token)
+            && record.holder
+                == KeyHolder::Backend { id: model.backend_id.clone(), drone_id: DroneId(drone.id) }
             && record.tag == model.tag
             && record.expires_at_ms == model.expires_at_ms
             && record.allow_renew == model.allow_renew;
@@ -117,9 +119,9 @@ fn invariant_4_no_resurrection(sim: &mut Sim) -> Result<(), String> {
         }
         // Adopted: a process of an earlier incarnation continues under its key.
         let backend = sim.replica.view().backend(&model.backend_id).unwrap().unwrap();
-        let registered = sim.replica.view().drone(drone.id).unwrap().unwrap();
+        let registered = sim.replica.view().drone(DroneId(drone.id)).unwrap().unwrap();
         if !drone.planes
-            && backend.token < registered.session.registered_index
+            && backend.token < FencingToken(registered.session.registered_index)
             && registered.incarnation == drone.incarnation_name()
             && drone.incarnation > 1
             && drone.backends.get(&model.backend_id).is_some_and(|backend| backend.running)

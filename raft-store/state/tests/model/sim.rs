@@ -3,7 +3,7 @@
 use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
 use super::templates::Rules;
-use crate::common::{Replica, form, key, plain, spawn, with_ceiling, with_level};
+use crate::common::{Replica, form, key, key_named, plain, spawn, with_ceiling, with_level};
 use holdfast_keys::{KeyReads, KeyRecord, RenewKey, page_number};
 use holdfast_state::backends::{ActionReads, BackendReads, DroneReads, PendingAction};
 use holdfast_state::entry::{Outcome, Refusal};
@@ -12,7 +12,7 @@ use holdfast_state::starts::Acquire;
 use holdfast_tables::clock::ClusterClock;
 use holdfast_tables::codec::FORMAT_LEVEL_MAX;
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_types::{BackendStatus, DroneId, FencingToken, LeaseConfig, TerminationKind, TerminationReason};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Nearly as tight as the rule of the timeline allows: (52 s / 0.95 + 2 s) · 1.05 = 59.6 s ≤ 60 s.
@@ -198,7 +198,7 @@ impl Sim {
             machine.alive = false;
             machine.backends.values_mut().for_each(|backend| backend.running = false);
         }
-        let Some(record) = self.replica.view().drone(id).unwrap() else { return };
+        let Some(record) = self.replica.view().drone(DroneId(id)).unwrap() else { return };
         let (cluster, name) = (record.cluster, record.name);
         self.propose(Command::DeclareDroneLost {
             cluster: cluster.clone(),
@@ -207,10 +207,13 @@ impl Sim {
         });
         let view = self.replica.view();
         let is_held = |at: usize, token| {
-            view.key("", &key_name(at)).unwrap().is_some_and(|key: KeyRecord| key.token == token)
+            view.key(key_named(&key_name(at))).unwrap().is_some_and(|key: KeyRecord| key.token == token)
         };
         // What a Plane drone has reported as ended may still hold its key, until that expires.
-        let freed = self.model.iter().filter(|(at, held)| held.drone == drone && !is_held(**at, held.token));
+        let freed = self
+            .model
+            .iter()
+            .filter(|(at, held)| held.drone == drone && !is_held(**at, FencingToken(held.token)));
         for (at, token) in freed.map(|(at, held)| (*at, held.token)).collect::<Vec<_>>() {
             self.gone.entry(at).or_default().insert(token);
             self.model.remove(&at);
@@ -556,7 +559,7 @@ impl Sim {
         let keys = it
             .backends
             .iter()
-            .map(|(id, backend)| RenewKey { id: id.clone(), token: token(backend) })
+            .map(|(id, backend)| RenewKey { id: id.clone(), token: token(backend).map(FencingToken) })
             .collect();
         let (session, local_time_ms) = (it.session, it.local_ms(self.real_ms));
         self.network.push(Message::Renew { drone, session, local_time_ms, keys });
@@ -584,12 +587,15 @@ impl Sim {
     fn read_actions(&mut self, drone: usize) {
         let it = &self.drones[drone];
         let view = self.replica.view();
-        let current = view.drone(it.id).unwrap().is_some_and(|record| record.session.id == it.session_name());
+        let current =
+            view.drone(DroneId(it.id)).unwrap().is_some_and(|record| record.session.id == it.session_name());
         if !it.alive || !current {
             return;
         }
         let session = it.session;
-        for action in view.due_actions(it.id, &it.session_name(), None, self.leader_now_ms(), 100).unwrap() {
+        for action in
+            view.due_actions(DroneId(it.id), &it.session_name(), None, self.leader_now_ms(), 100).unwrap()
+        {
             // A session sends each spawn to a Plane drone once.
             let is_spawn = matches!(action.record.action, PendingAction::Spawn { .. });
             if it.planes && is_spawn && !self.sent_once.insert((session, action.index)) {

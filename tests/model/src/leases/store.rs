@@ -30,7 +30,10 @@ use holdfast_tables::codec::{decode, encode};
 use holdfast_tables::{
     MemState, Position, ProgressRecord, RestoredRecord, StateError, Table, Txn, View, Writes, row_keys,
 };
-use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
+use holdfast_types::{
+    BackendState, BackendStatus, DroneId, FencingToken, KeyName, LeaseConfig, ListedBackend,
+    TerminationReason,
+};
 
 use super::commands::{self, backend_id, drone_id};
 use super::config::{Limits, Variant};
@@ -276,8 +279,8 @@ impl Machine {
                 commands::acquire(commands::KEY, drone, backend, self.limits.ttl_ms(backend))
             }
             Request::Renew { drone, backend, .. } => {
-                let holder =
-                    sound(view.key("", commands::KEY)).and_then(|key| key.backend_id().map(str::to_owned));
+                let holder = sound(view.key(KeyName { namespace: "", name: commands::KEY }))
+                    .and_then(|key| key.backend_id().map(str::to_owned));
                 match holder.filter(|_| self.is(Variant::RenewsWithoutToken)) {
                     Some(holder) => commands::renew(&view, drone, holder, None),
                     None => commands::renew(&view, drone, backend_id(backend), token(&view, backend)),
@@ -352,7 +355,7 @@ impl Machine {
                         false => (shifted(record.expires_at_ms).max(NOW_MS), NOW_MS),
                     };
                     encode(&KeyRecord {
-                        token: rank(record.token),
+                        token: FencingToken(rank(record.token.index())),
                         acquired_at_ms: 0,
                         expires_at_ms,
                         indexed_at_ms,
@@ -366,9 +369,9 @@ impl Machine {
                     }
                     page.indexed_at_ms = page.indexed_at_ms.map(|_| NOW_MS);
                     let drone_id = key.first_chunk().map_or(0, |drone| i32::from_be_bytes(*drone));
-                    let rounds = sound(View(rows).rounds(drone_id));
+                    let rounds = sound(View(rows).rounds(DroneId(drone_id)));
                     for lease in &mut page.leases {
-                        lease.token = rank(lease.token);
+                        lease.token = FencingToken(rank(lease.token.index()));
                         lease.expires_at_ms = shifted(rounds.expiry_of(lease)).max(NOW_MS);
                     }
                     encode(&page)
@@ -385,7 +388,7 @@ impl Machine {
                 Table::Backends => {
                     let record: BackendRecord = sound(decode(value));
                     encode(&BackendRecord {
-                        token: rank(record.token),
+                        token: FencingToken(rank(record.token.index())),
                         history: vec![(0, record.state().clone())],
                         terminate_action: None,
                         start: None,
@@ -408,7 +411,7 @@ impl Machine {
                     })
                 }
                 Table::DroneBackends => {
-                    let token = row_keys::split_token(value).unwrap_or_default();
+                    let token = row_keys::split_number(value).unwrap_or_default();
                     rank(token).to_be_bytes().to_vec()
                 }
                 Table::Actions => {
@@ -418,14 +421,18 @@ impl Machine {
                     else {
                         continue;
                     };
-                    *token = rank(*token);
+                    *token = FencingToken(rank(token.index()));
                     *heartbeat_at_ms = shifted(*heartbeat_at_ms);
                     if !self.is(Variant::ResendsOldDeadlines) {
                         // Only Plane's drones are given it.
                         *local_time_ms = 0;
                     }
                     let backend = sound(View(rows).backend(&record.backend_id));
-                    key = row_keys::action(backend.map_or(0, |backend| backend.drone.id), *token, 0);
+                    key = row_keys::action(
+                        backend.map_or(DroneId(0), |backend| backend.drone.id),
+                        token.index(),
+                        0,
+                    );
                     encode(&record)
                 }
                 _ => continue,
@@ -440,7 +447,7 @@ impl Machine {
     /// What the drones' clocks showed moves into the past.
     fn advance_clocks(&self, rows: &mut MemState, advance_ms: [i32; DRONES]) {
         let passed = |drone_id: i32| {
-            let drone = (0..DRONES as Drone).find(|drone| commands::drone_id(*drone) == drone_id);
+            let drone = (0..DRONES as Drone).find(|drone| commands::drone_id(*drone) == DroneId(drone_id));
             drone.map_or(0, |drone| i64::from(advance_ms[usize::from(drone)]))
         };
         // Older than any lease, in whose time nothing is done any more.
@@ -449,7 +456,7 @@ impl Machine {
             let mut record: DroneRecord = sound(decode(value));
             if let Some(heartbeat) = &mut record.heartbeat {
                 let moved_ms =
-                    heartbeat.local_time_ms - passed(row_keys::split_drone(key).unwrap_or_default());
+                    heartbeat.local_time_ms - passed(row_keys::split_drone(key).unwrap_or_default().0);
                 heartbeat.local_time_ms = moved_ms.max(oldest_ms);
             }
             Some(encode(&record))
@@ -483,7 +490,7 @@ impl Machine {
                 let PendingAction::Spawn { local_time_ms, token, lease, .. } = action.record.action else {
                     continue;
                 };
-                let is_sent_again = token < record.session.registered_index;
+                let is_sent_again = token.index() < record.session.registered_index;
                 let from_ms = match action.lease_from_ms {
                     Some(_) if is_sent_again && self.is(Variant::ResendsOldDeadlines) => local_time_ms,
                     Some(from_ms) => from_ms,
@@ -508,7 +515,7 @@ impl Machine {
             );
             Some(record.state().status())
         });
-        let is_held = sound(view.key("", commands::KEY)).is_some();
+        let is_held = sound(view.key(KeyName { namespace: "", name: commands::KEY })).is_some();
         let has_spawns = rows.rows().any(|((table, _), _)| *table == Table::Actions);
         let digest = digest.finish();
         let next_index = 1 + indexes(&rows).len() as u64;
@@ -531,13 +538,13 @@ pub(crate) fn execute(rows: &mut MemState, index: u64, at_ms: u64, command: Comm
 }
 
 fn token(view: &View<&MemState>, backend: BackendNumber) -> Option<u64> {
-    sound(view.backend(&backend_id(backend))).map(|backend| backend.token)
+    sound(view.backend(&backend_id(backend))).map(|backend| backend.token.0)
 }
 
 /// Judges an outcome by the state before it.
 fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) -> Effect {
     let view = before.view();
-    let held = sound(view.key("", commands::KEY));
+    let held = sound(view.key(KeyName { namespace: "", name: commands::KEY }));
     match (request, outcome) {
         (
             Request::Acquire { .. },
@@ -545,7 +552,7 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
         ) => Effect {
             acquired: true,
             token_grows: (0..BACKENDS as BackendNumber)
-                .all(|other| token(&view, other).is_none_or(|other| other < holder.token)),
+                .all(|other| token(&view, other).is_none_or(|other| other < holder.token.0)),
             took_over: held.is_some(),
             ..Effect::default()
         },
@@ -557,7 +564,7 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
             },
             by_holder: held.is_some_and(|key| {
                 key.holder == KeyHolder::Backend { id: backend_id(backend), drone_id: drone_id(drone) }
-                    && Some(key.token) == token(&view, backend)
+                    && Some(key.token.0) == token(&view, backend)
                     && key.expires_at_ms > at_ms
                     && key.allow_renew
             }),
@@ -574,7 +581,7 @@ fn indexes(rows: &MemState) -> BTreeSet<u64> {
         match table {
             Table::Backends => {
                 let record: BackendRecord = sound(decode(value));
-                indexes.insert(record.token);
+                indexes.insert(record.token.index());
             }
             Table::Drones => {
                 let record: DroneRecord = sound(decode(value));
@@ -596,7 +603,7 @@ fn rewrite(rows: &mut MemState, table: Table, change: impl Fn(&[u8], &[u8]) -> O
 /// Forgets the heartbeats of the drones for which no spawn is stored.
 fn forget_heartbeats(rows: &mut MemState) {
     let spawns = rows.rows().filter(|((table, _), _)| *table == Table::Actions);
-    let awaited: BTreeSet<i32> =
+    let awaited: BTreeSet<DroneId> =
         spawns.filter_map(|((_, key), _)| row_keys::split_drone(key.get(..4)?)).collect();
     rewrite(rows, Table::Drones, |key, value| {
         let mut record: DroneRecord = sound(decode(value));

@@ -15,6 +15,7 @@ use holdfast_state::entry::{Holder, Outcome, Refusal, catch_refusal};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, StartFilesReads, Wanted};
 use holdfast_types::files::FilesConfig;
+use holdfast_types::{DroneId, KeyName};
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
 
@@ -89,11 +90,11 @@ pub async fn connect(controller: &Controller, request: &Connect) -> Connected {
     loop {
         match round(controller, request).await {
             Ok(ConnectState::Done { holder, spawned: true, .. }) => {
-                return Connected::Acquired { backend: holder.backend_id, token: holder.token };
+                return Connected::Acquired { backend: holder.backend_id, token: holder.token.0 };
             }
             Ok(ConnectState::Done { holder, .. }) => {
                 let is_ready = holder.state.status() == BackendStatus::Ready;
-                return Connected::Found { backend: holder.backend_id, token: holder.token, is_ready };
+                return Connected::Found { backend: holder.backend_id, token: holder.token.0, is_ready };
             }
             Ok(ConnectState::Leaving(_)) if SimInstant::now() < until => SimRuntime::sleep(WAIT_POLL).await,
             Ok(ConnectState::Leaving(_)) => return Connected::Refused("the key is still held".to_owned()),
@@ -108,7 +109,9 @@ fn refused(why: impl ToString) -> Connected {
 
 async fn round(controller: &Controller, request: &Connect) -> Result<ConnectState, Connected> {
     let now_ms = controller.now_ms();
-    let held = controller.state.read(|view| view.key("", &request.key).expect("the state can be read"));
+    let held = controller
+        .state
+        .read(|view| view.key(KeyName { namespace: "", name: &request.key }).expect("the state can be read"));
     if held.is_some_and(|key| key.expires_at_ms > now_ms)
         && let Some(step) = look(controller, request).await?.0
     {
@@ -132,7 +135,7 @@ async fn look(
 }
 
 /// Unlike production it also picks drones that have just fallen silent, which searches better for broken safety.
-fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<i32> {
+fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<DroneId> {
     let drones = controller.state.read(|view| DroneList::read(view, now_ms).expect("the state can be read"));
     let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
     let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
@@ -221,7 +224,7 @@ fn done(holder: Holder, spawned: bool, now_ms: u64) -> ConnectState {
     }
 }
 
-fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
+fn command(request: &Connect, backend_id: String, candidates: Vec<DroneId>) -> Command {
     let (program, memory_bytes) = request.workload();
     Command::Acquire(Box::new(Acquire {
         key: request.key_config(),

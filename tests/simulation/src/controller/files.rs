@@ -13,6 +13,7 @@ use holdfast_keys::KeyReads;
 use holdfast_state::entry::Outcome;
 use holdfast_state::files::{FileReads, FilesAction, FilesCommand};
 use holdfast_state::log::Command;
+use holdfast_types::KeyName;
 use openraft::async_runtime::AsyncRuntime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,7 +75,10 @@ pub async fn respond_to_query(
 }
 
 fn reply(controller: &Controller, key: &str, verdict: Verdict, record: FilesRecord) -> FilesReply {
-    let held = controller.state.read(|view| view.key("", key)).expect("the state can be read");
+    let held = controller
+        .state
+        .read(|view| view.key(KeyName { namespace: "", name: key }))
+        .expect("the state can be read");
     let held_by = held.filter(|held| held.expires_at_ms > controller.now_ms()).map(|held| held.token);
     FilesReply {
         verdict,
@@ -84,7 +88,7 @@ fn reply(controller: &Controller, key: &str, verdict: Verdict, record: FilesReco
         is_awaited: false,
         is_settled: true,
         wall_ms: 0,
-        keys: vec![KeyFiles { key: files_key(key), record, held_by }],
+        keys: vec![KeyFiles { key: files_key(key), record, held_by: held_by.map(|token| token.0) }],
     }
 }
 
@@ -123,7 +127,7 @@ pub async fn settle_alarms(controller: Arc<Controller>) {
         for settlement in found.expect("the state can be read") {
             let is_ready = match settlement.save {
                 Some((token, _)) => {
-                    let saved = are_writes_saved(&controller, ALARM_FILES_KEY, token);
+                    let saved = are_writes_saved(&controller, ALARM_FILES_KEY, token.0);
                     matches!(SimRuntime::timeout(DEADLINE, saved).await, Ok(true))
                 }
                 None => true,
