@@ -4,7 +4,8 @@ use holdfast_api::{KeyConfig, StartCause};
 use holdfast_state::backends::{
     BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, StartRecord, Workload,
 };
-use holdfast_tables::{ClusterRecord, DroneId, FencingToken};
+use holdfast_tables::ClusterRecord;
+use holdfast_types::{DroneId, FencingToken};
 
 /// A cluster with the default lease.
 pub fn cluster() -> ClusterRecord {

@@ -3,9 +3,9 @@
 use crate::support::metric;
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect;
-use holdfast_tables::{FencingToken, KeyName};
 use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, wait_until};
 use holdfast_tests::power::clean_tmpfs_dir;
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -11,13 +11,13 @@ use futures::future::join_all;
 use holdfast_api::http::{ConnectResponse, KeyPage};
 use holdfast_keys::KeyReads;
 use holdfast_raft_store::inspect::{self, Inspected};
-use holdfast_tables::{FencingToken, KeyName};
 use holdfast_tests::harness::{
     Cluster, FileSystem, LONG, PowerCut, Process, copy_dir, files_below, lacks_machines, seed, target_tmp,
     wait_until,
 };
 use holdfast_tests::power::{Disk, Journal, Loss, Op, Shim, clean_tmpfs_dir};
 use holdfast_tests::sim_drone::{AutoDrone, Identity};
+use holdfast_types::{FencingToken, KeyName};
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

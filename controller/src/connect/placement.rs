@@ -9,7 +9,8 @@ use crate::starts::{PlacedStart, Placer};
 use holdfast_state::backends::{PROGRAM_BYTES_MAX, Spawn, Workload};
 use holdfast_state::log::Command;
 use holdfast_state::starts::{Acquire, NeedReads, Start};
-use holdfast_tables::{DroneId, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use serde_json::Value;
 use std::time::Duration;
 

@@ -11,7 +11,8 @@ use holdfast_state::entry::Refusal;
 use holdfast_state::files::{CopyReads, FILES_AWAITED_MAX, FileReads, UndoReads};
 use holdfast_state::starts::{NeedReads, StartFilesReads, Wanted};
 use holdfast_state::templates::{KeyVersionReads, VersionPeriod};
-use holdfast_tables::{DroneId, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of keys with open files that a health check or a metrics scrape reads. Also caps the count

@@ -6,7 +6,8 @@ use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
 use holdfast_api::lease::HEARTBEAT_MS_MAX;
 use holdfast_state::backends::{Demand, DroneReads, DroneRecord, is_eligible};
 use holdfast_state::files::FilesStoreRecord;
-use holdfast_tables::{DroneId, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a silent drone without backends stays listed.

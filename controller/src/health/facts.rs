@@ -16,7 +16,8 @@ use holdfast_state::backends::{BackendReads, BackendRecord, DroneReads, DroneRec
 use holdfast_state::files::{CodeReads, FileReads};
 use holdfast_state::kept::{KEY_RULES_MAX, Keep, KeptReads};
 use holdfast_state::templates::{KeyVersionReads, Template, TemplateReads, Unproven, VersionReads};
-use holdfast_tables::{DroneId, ReadState, StateError, View, row_keys};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::DroneId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many failures in a row make the health check report a key.

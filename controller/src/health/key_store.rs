@@ -6,7 +6,8 @@ use holdfast_state::backends::DroneReads;
 use holdfast_state::files::FileReads;
 use holdfast_state::machines::MachineReads;
 use holdfast_state::templates::TemplateReads;
-use holdfast_tables::{DroneId, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 
 /// Maximum drone records read. A cluster with this many is assumed to run backends.
 const DRONES_READ_MAX: usize = 32;

@@ -7,7 +7,8 @@ use holdfast_api::lock::EndedHolder;
 use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_keys::{KeyChange, KeyEventRecord, KeyHolder, LockEnd};
 use holdfast_raft_store::PAUSE_MS_MIN;
-use holdfast_tables::{FencingToken, WallClockRecord};
+use holdfast_tables::WallClockRecord;
+use holdfast_types::FencingToken;
 use std::ops::Range;
 
 /// Tolerance for the imprecision of clock offsets and pauses, and for the interval between expiry sweeps.

@@ -7,7 +7,8 @@ use holdfast_api::KeyConfig;
 use holdfast_api::files_record::FilesRecord;
 use holdfast_keys::{KeyReads, NamedKey};
 use holdfast_state::files::FileReads;
-use holdfast_tables::{KeyName, ReadState, StateError, View, row_keys};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::KeyName;
 
 /// Maximum table scans for one page of a prefix search. The next page continues from its cursor.
 const SCANS_MAX: usize = 250;

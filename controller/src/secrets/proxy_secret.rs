@@ -3,7 +3,8 @@
 //! It is derived from the cluster's secret, so all controllers agree on it. The secret in the backend's
 //! record is unsuitable, because the client that starts the backend receives it.
 
-use holdfast_tables::{FencingToken, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::FencingToken;
 use sha2::{Digest, Sha256};
 
 /// Derives the proxy secret of the backend with `fencing_token`. `None` until the cluster is formed.

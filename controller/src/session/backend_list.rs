@@ -13,7 +13,8 @@ use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
 use holdfast_state::backends::DroneReads;
 use holdfast_state::drones::{FromDrone, Listing};
 use holdfast_state::entry::UnexpectedOutcome;
-use holdfast_tables::{DroneId, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 

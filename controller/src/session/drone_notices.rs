@@ -13,7 +13,8 @@ use holdfast_raft_store::ProposeError;
 use holdfast_state::backends::{BackendReads, DroneReads};
 use holdfast_state::drones::{ACTIVITIES_PER_ENTRY_MAX, ActivityReport, FromDrone};
 use holdfast_state::entry::{Idle, Outcome};
-use holdfast_tables::{DroneId, FencingToken, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::{DroneId, FencingToken};
 use std::collections::VecDeque;
 use std::time::Duration;
 

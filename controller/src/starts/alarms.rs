@@ -8,7 +8,8 @@ use holdfast_api::time::{ClusterTime, WallTime};
 use holdfast_raft_store::ReadPoint;
 use holdfast_state::alarms::{AlarmCommand, AlarmReads, AlarmRecord};
 use holdfast_state::log::Command;
-use holdfast_tables::{KeyName, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyName;
 
 /// Maximum skew between a follower's and the leader's wall clocks. The leader's is known only to within 1 s.
 const SKEW_MS_MAX: u64 = 2_000;

@@ -5,7 +5,8 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_state::kept::{KeptReads, StartQueue};
-use holdfast_tables::{KeyName, ReadState, StateError, View, row_keys};
+use holdfast_tables::{ReadState, StateError, View, row_keys};
+use holdfast_types::KeyName;
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use std::collections::BTreeMap;

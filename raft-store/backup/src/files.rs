@@ -1,6 +1,7 @@
 use crate::{BackupError, Reader};
 use holdfast_tables::codec::decode;
-use holdfast_tables::{KeyName, Table, row_keys};
+use holdfast_tables::{Table, row_keys};
+use holdfast_types::KeyName;
 use holdfast_types::files::FilesRecord;
 use std::io::Read;
 

@@ -1,7 +1,8 @@
 use super::*;
 use holdfast_keys::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::encode;
-use holdfast_tables::{ClusterRecord, DroneId, FencingToken, ProgressRecord, Table, row_keys};
+use holdfast_tables::{ClusterRecord, ProgressRecord, Table, row_keys};
+use holdfast_types::{DroneId, FencingToken};
 use proptest::prelude::*;
 
 fn header(keys_held: u64) -> Header {

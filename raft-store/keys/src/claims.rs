@@ -12,7 +12,8 @@ use crate::platform::Platform;
 use crate::reads::KeyReads;
 use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::free_key;
-use holdfast_tables::{KeyName, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 /// Acquires a lock like [`crate::acquire_lock`], but a retry with the same claim `id` gets the same token.
 pub fn claim_lock(

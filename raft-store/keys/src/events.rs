@@ -10,8 +10,9 @@ use crate::record::KeyHolder;
 use bincode::{Decode, Encode};
 use easy_ext::ext;
 use holdfast_tables::codec::{OneVersion, decode};
-use holdfast_tables::{FencingToken, KeyName, ReadState, StateError, Table, View, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, row_keys};
 use holdfast_types::files::Save;
+use holdfast_types::{FencingToken, KeyName};
 
 const EVENTS_PER_READ: u64 = 1024;
 

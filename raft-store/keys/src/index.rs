@@ -4,7 +4,8 @@ use crate::context::EntryContext;
 use crate::outcome::{KeyNotice, Renewal, RenewedKey};
 use crate::platform::Platform;
 use crate::record::KeyRecord;
-use holdfast_tables::{KeyName, Table, row_keys};
+use holdfast_tables::{Table, row_keys};
+use holdfast_types::KeyName;
 
 pub(crate) fn put_key(cx: &mut EntryContext<impl Platform>, key: KeyName, record: &KeyRecord) {
     cx.put(Table::Keys, row_keys::key(key), record);

@@ -16,7 +16,8 @@ use crate::reads::KeyReads;
 use crate::record::{Claim, KeyHolder, KeyRecord};
 use crate::release::{free_key, release_as};
 use crate::renew::put_renewability;
-use holdfast_tables::{KeyName, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 /// Acquires a free key. Refuses a held key even to its holder, since a name does not prove who is asking.
 pub fn acquire_lock(cx: &mut EntryContext<impl Platform>, lock: &Lock) -> KeyResult<Grant> {

@@ -7,7 +7,8 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use compact_str::CompactString;
-use holdfast_tables::{FencingToken, appended_field};
+use holdfast_tables::appended_field;
+use holdfast_types::FencingToken;
 
 appended_field!(LeasePage, indexed_at_ms: Option<u64>);
 

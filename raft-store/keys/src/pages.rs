@@ -19,7 +19,8 @@ use crate::record::KeyRecord;
 use crate::renewer::Renewer;
 use crate::rounds::{leave_round, store_rounds};
 use holdfast_tables::old_levels::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_tables::{KeyName, StateError, Table, row_keys};
+use holdfast_tables::{StateError, Table, row_keys};
+use holdfast_types::KeyName;
 
 /// Takes a key out of its page or out of the expiry index, whichever has it.
 pub(crate) fn unindex_key(

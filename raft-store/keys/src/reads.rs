@@ -8,7 +8,8 @@ use crate::renewer::Renewer;
 use crate::round_record::Rounds;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{FencingToken, KeyName, ReadState, StateError, Table, View, damaged, follow, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, follow, row_keys};
+use holdfast_types::{FencingToken, KeyName};
 use std::collections::btree_map::{BTreeMap, Entry};
 
 /// Most rows that a prefix search across namespaces reads beyond its limit, since some may not match.

@@ -1,7 +1,8 @@
 use crate::limits::IDEMPOTENCY_KEEP_MS;
 use crate::renewer::Renewer;
 use bincode::{Decode, Encode};
-use holdfast_tables::{DroneId, FencingToken, KeyName, appended_field};
+use holdfast_tables::appended_field;
+use holdfast_types::{DroneId, FencingToken, KeyName};
 
 appended_field!(KeyRecord, claim: Option<Claim>, client: Option<u128>, is_managed: bool, is_stopped: bool);
 

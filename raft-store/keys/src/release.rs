@@ -8,7 +8,8 @@ use crate::platform::Platform;
 use crate::reads::KeyReads;
 use crate::record::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
-use holdfast_tables::{KeyName, StateError, Table, count_down, ensure, row_keys};
+use holdfast_tables::{StateError, Table, count_down, ensure, row_keys};
+use holdfast_types::KeyName;
 
 /// Frees a key whose holder has ended or given it up. Unlike `free_key`, it calls no `Platform` hook.
 pub fn release(

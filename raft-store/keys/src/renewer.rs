@@ -1,7 +1,8 @@
 //! Identifies the drone or client that renews a set of keys, and builds the row keys of its records.
 
 use crate::limits::PAGES_PER_DRONE;
-use holdfast_tables::{DroneId, row_keys};
+use holdfast_tables::row_keys;
+use holdfast_types::DroneId;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The first byte of a client's row key. No drone's row key begins with it.

@@ -14,7 +14,8 @@ use crate::release::expire;
 use crate::renewer::Renewer;
 use crate::round_record::Rounds;
 use crate::rounds::{leave_round, store_rounds};
-use holdfast_tables::{KeyName, ReadState, StateError, Table, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, damaged, row_keys};
+use holdfast_types::KeyName;
 
 /// Frees the expired keys in lease pages, in renewal rounds, and in the proposer's list `seen`.
 pub fn sweep(cx: &mut EntryContext<impl Platform>, seen: &[SweepKey]) -> Result<(), StateError> {

@@ -5,7 +5,8 @@ use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use holdfast_keys::{KeyHolder, KeyRecord};
 use holdfast_tables::codec::encode;
-use holdfast_tables::{DroneId, FencingToken, Table, Writes, row_keys};
+use holdfast_tables::{Table, Writes, row_keys};
+use holdfast_types::{DroneId, FencingToken};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 

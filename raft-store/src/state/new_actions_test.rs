@@ -4,7 +4,8 @@ use crate::raft::encoding::WireLogId;
 use crate::state::database::cf;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
-use holdfast_tables::{DroneId, MemState, ReadState, Table, Writes, row_keys};
+use holdfast_tables::{MemState, ReadState, Table, Writes, row_keys};
+use holdfast_types::DroneId;
 use proptest::prelude::*;
 
 const DRONES: std::ops::Range<i32> = 1..3;

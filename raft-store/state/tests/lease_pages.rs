@@ -228,7 +228,7 @@ proptest! {
                 Event::Renew(items) => {
                     let item = |(backend, more): (usize, Option<u64>)| {
                         let (id, token) = backends.get(backend)?;
-                        Some(RenewKey { id: id.clone(), token: more.map(|more| FencingToken(token + more)) })
+                        Some(RenewKey { id: id.clone(), token: more.map(|more| token + more).map(FencingToken) })
                     };
                     let items: Vec<_> = items.into_iter().filter_map(item).collect();
                     let expected: Vec<_> = items.iter().map(|item| renew_plain(&mut held, item, now_ms)).collect();

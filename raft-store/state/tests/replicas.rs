@@ -46,8 +46,7 @@ fn commands() -> impl Strategy<Value = Command> {
                 acquire(key(&name, &tag), spawn)
             }),
         4 => (drone(), prop::collection::vec((backend(), token()), 0..4)).prop_map(|(drone_id, keys)| {
-            let key = |(id, token): (_, Option<u64>)| RenewKey { id, token: token.map(FencingToken) };
-            let keys = keys.into_iter().map(key).collect();
+            let keys = keys.into_iter().map(|(backend_id, token)| RenewKey { id: backend_id, token: token.map(FencingToken) }).collect();
             from_drone(FromDrone::Renew(Renew { drone_id: DroneId(drone_id), keys }))
         }),
         1 => (name("k", 4), any::<bool>()).prop_map(|(name, allow)| {
@@ -82,12 +81,11 @@ fn commands() -> impl Strategy<Value = Command> {
         4 => (drone(), name("i", 2), 1..20i64, backend(), prop::option::of(0..20_000u64)).prop_map(
             |(drone_id, incarnation, activity_id, backend_id, idle_ms)| {
                 let items = vec![ActivityReport { backend_id, token: None, idle_ms }];
-                let drone_id = DroneId(drone_id);
-                from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items })
+                from_drone(FromDrone::Activity { drone_id: DroneId(drone_id), incarnation, activity_id, items })
             }
         ),
         1 => (drone(), name("s", 3))
-            .prop_map(|(id, session)| from_drone(FromDrone::Stopping { drone_id: DroneId(id), session })),
+            .prop_map(|(drone_id, session)| from_drone(FromDrone::Stopping { drone_id: DroneId(drone_id), session })),
         2 => Just(Command::EnforceTimeLimits),
         1 => (backend(), name("u", 3)).prop_map(|(backend_id, user)| {
             Command::RevokeTokens { backend_id, user }

@@ -21,7 +21,6 @@ mod txn;
 mod view;
 mod wall_clock;
 
-pub use holdfast_types::{DroneId, FencingToken, KeyName};
 pub use kv::{
     ConsistentState, MemState, ReadState, Row, Table, Writes, each_row, follow, format_level, name_of,
 };

@@ -59,12 +59,12 @@ pub fn template_version(template: &str, version: u64) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
 }
 
-/// Builds a row key of `files_collections`, the schedule for garbage-collecting saves. `key` is a [`key`].
+/// Builds a row key of `files_collections`, the schedule for garbage-collecting saves. `key` is a [`pair`].
 pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
 }
 
-/// Builds a row key of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`key`].
+/// Builds a row key of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
 pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
     [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
 }

@@ -9,7 +9,8 @@ use holdfast_api::files_record::FilesRecord;
 use holdfast_state::backends::BackendReads;
 use holdfast_state::files::FileReads;
 use holdfast_state::starts::{CANDIDATES_MAX, Need};
-use holdfast_tables::{DroneId, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 

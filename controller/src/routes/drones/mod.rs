@@ -25,7 +25,8 @@ use holdfast_state::entry::{Drained, Refusal};
 use holdfast_state::files::FileReads;
 use holdfast_state::log::Command;
 use holdfast_state::proxies::{ConnectedProxy, PROXIES_KEEP_MS, ProxiesRecord, ProxyReads};
-use holdfast_tables::{DroneId, ReadState, View};
+use holdfast_tables::{ReadState, View};
+use holdfast_types::DroneId;
 use std::collections::BTreeMap;
 use utoipa::PartialSchema;
 

@@ -59,7 +59,11 @@ async fn verify(State(app): State<App>, write: Write) -> Result<Json<FilesStatus
 
 async fn heads(State(app): State<App>, query: QueryArgs) -> Result<Json<KeyHeads>, Failure> {
     let limit = query.limit()?;
-    let after = query.cursor()?.map(holdfast_tables::key_of).transpose().map_err(|_| bad_cursor())?;
+    let after = query.cursor()?.map(|cursor| {
+        let (namespace, name) = cursor.split_once('\0').ok_or_else(bad_cursor)?;
+        Ok::<_, Failure>(KeyName { namespace, name }.with_tag(""))
+    });
+    let after = after.transpose()?;
     let view = app.read(query.consistency()?).await?.view;
     let rows = scan(move || Ok(view.required_saves(after.as_ref(), limit)?)).await?;
     let last = if rows.len() == limit { rows.last() } else { None };

@@ -16,7 +16,8 @@ use holdfast_state::entry::Refusal;
 use holdfast_state::key_settings::{KEY_ENV_BYTES_MAX, KEY_VARIABLES_MAX, KeySettingsCommand, SettingsReads};
 use holdfast_state::log::Command;
 use holdfast_state::templates::TemplateReads;
-use holdfast_tables::{KeyName, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::KeyName;
 
 const PATH: &str = "/ctrl/key/env";
 const OTHER_TEMPLATE: &str = "`KeyHeld`: the key belongs to a template that a restricted token may not use.";

@@ -39,7 +39,8 @@ use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
 use holdfast_state::starts::StartFilesReads;
 use holdfast_state::templates::{KeyVersionReads, TemplateReads};
-use holdfast_tables::{DroneId, KeyName, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::{DroneId, KeyName};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 

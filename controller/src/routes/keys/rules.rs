@@ -28,7 +28,8 @@ use holdfast_state::backends::BackendReads;
 use holdfast_state::kept::{KeptReads, KeyRules};
 use holdfast_state::log::Command;
 use holdfast_state::templates::TemplateReads;
-use holdfast_tables::{KeyName, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 use utoipa::PartialSchema;
 
 pub fn routes() -> Vec<Route> {

@@ -13,9 +13,8 @@ use holdfast_state::entry::{Idempotency, Outcome};
 use holdfast_state::log::{Applied, Command, Proposal, apply};
 use holdfast_tables::clock::Stamp;
 use holdfast_tables::codec::encode;
-use holdfast_tables::{
-    FencingToken, MemState, Position, ProgressRecord, RestoredRecord, Table, Txn, row_keys,
-};
+use holdfast_tables::{MemState, Position, ProgressRecord, RestoredRecord, Table, Txn, row_keys};
+use holdfast_types::FencingToken;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;

@@ -35,8 +35,9 @@ use holdfast_state::entry::{Refusal, WasHeld};
 use holdfast_state::files::FileReads;
 use holdfast_state::key_settings::SettingsReads;
 use holdfast_state::log::Command;
+use holdfast_tables::ClusterRecord;
 use holdfast_tables::codec::FORMAT_LEVEL_LOCK_ENDS;
-use holdfast_tables::{ClusterRecord, FencingToken, KeyName};
+use holdfast_types::{FencingToken, KeyName};
 use queue::{LockWait, looks_held};
 use std::time::Duration;
 

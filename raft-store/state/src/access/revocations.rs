@@ -9,7 +9,8 @@ use crate::entry::{Changed, CommandResult, Context, SWEEP_RECORDS_MAX, full, tak
 use crate::templates::{TemplateReads, put_counts};
 use holdfast_keys::KeyReads;
 use holdfast_tables::old_levels::FORMAT_LEVEL_KEY_OUTPUT;
-use holdfast_tables::{KeyName, StateError, Table, count_down, damaged, row_keys};
+use holdfast_tables::{StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::KeyName;
 
 pub(crate) fn revoke_key_tokens(
     cx: &mut Context,

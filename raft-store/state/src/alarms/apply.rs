@@ -8,7 +8,8 @@ use super::unsaved::{cancel_unsaved_alarm, settle_unsaved_alarm};
 use super::writes::replace_alarm;
 use crate::entry::{Changed, CommandResult, Context, Refusal};
 use crate::kept::{KeptReads, drop_keep};
-use holdfast_tables::{KeyName, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 pub(crate) fn apply_alarm(cx: &mut Context, command: &AlarmCommand) -> CommandResult<Changed> {
     match command {

@@ -3,7 +3,8 @@
 use super::limits::LATER_ALARMS_MAX;
 use bincode::{Decode, Encode};
 use holdfast_tables::codec::OneVersion;
-use holdfast_tables::{FencingToken, appended_field, row_keys};
+use holdfast_tables::{appended_field, row_keys};
+use holdfast_types::FencingToken;
 use holdfast_types::files::OnLoss;
 
 appended_field!(AlarmRecord, unread_since: Option<u64>, is_passed_over: bool, later: Vec<LaterAlarm>);

@@ -17,7 +17,8 @@ use crate::backends::{BackendReads, BackendRecord, put_backend};
 use crate::entry::Context;
 use crate::templates::TemplateReads;
 use holdfast_keys::{KeyReads, KeyRecord};
-use holdfast_tables::{KeyName, ReadState, StateError, Table, count_down, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::KeyName;
 
 /// Records that `backend` ended its alarm for `at_ms`. Returns false if there is no save to wait for.
 pub(super) fn await_save(cx: &mut Context, backend: &BackendRecord, at_ms: u64) -> Result<bool, StateError> {

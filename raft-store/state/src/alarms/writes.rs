@@ -5,7 +5,8 @@ use crate::entry::{Changed, Context};
 use crate::kept::{KeptReads, drop_keep};
 use holdfast_keys::{KeyReads, KeyRecord};
 use holdfast_tables::old_levels::FORMAT_LEVEL_LASTING_ALARMS;
-use holdfast_tables::{KeyName, ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::KeyName;
 
 /// A parsed entry of the index `alarm_times`.
 pub(super) struct TimeEntry<'a> {

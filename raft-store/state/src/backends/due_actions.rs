@@ -7,7 +7,8 @@ use super::reads::BackendReads;
 use super::records::BackendRecord;
 use easy_ext::ext;
 use holdfast_tables::codec::decode;
-use holdfast_tables::{DroneId, ReadState, StateError, Table, View, damaged, each_row, ensure, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, View, damaged, each_row, ensure, row_keys};
+use holdfast_types::DroneId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DueAction {

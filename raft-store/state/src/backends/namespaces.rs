@@ -13,7 +13,8 @@ use super::records::{BackendRecord, SubdomainRecord};
 use super::writes::forget_supplied_ids;
 use crate::entry::{CommandResult, Context, Refusal, SWEEP_RECORDS_MAX};
 use holdfast_tables::old_levels::FORMAT_LEVEL_TENANTS;
-use holdfast_tables::{FencingToken, ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, count_down, damaged, row_keys};
+use holdfast_types::FencingToken;
 
 fn host_of(backend: &BackendRecord) -> Option<Vec<u8>> {
     backend.access.subdomain.as_ref().map(|subdomain| row_keys::host(subdomain, &backend.cluster))

@@ -6,7 +6,8 @@ use super::drone_record::DroneRecord;
 use super::records::{BackendRecord, Presence};
 use crate::entry::{Context, Wakeup, take_due, wake};
 use holdfast_keys::{Renewer, invalidate_renewability};
-use holdfast_tables::{DroneId, ReadState, StateError, Table, count_down, row_keys};
+use holdfast_tables::{ReadState, StateError, Table, count_down, row_keys};
+use holdfast_types::DroneId;
 
 pub(crate) fn actions_changed(cx: &mut Context, drone_id: DroneId) {
     wake(cx, Wakeup::Actions { drone_id });

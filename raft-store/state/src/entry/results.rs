@@ -6,7 +6,8 @@
 
 use super::outcome::{Holder, Outcome, Refusal, ReportOutcome};
 use holdfast_keys::{Grant, KeyRefusal, RenewOutcome};
-use holdfast_tables::{DroneId, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::DroneId;
 use holdfast_types::files::{FilesRecord, Verdict};
 
 /// The result of a rule that can refuse its command.

@@ -10,7 +10,8 @@ use holdfast_keys::{
     Grant, KeyReads, Lock, LockClient, RenewMode, RenewOutcome, RenewRound, RenewStep, Renewer, Withdrawal,
     claim_lock, mark_managed, renew_keys, renew_round, set_allow_renew, withdraw,
 };
-use holdfast_tables::{KeyName, StateError};
+use holdfast_tables::StateError;
+use holdfast_types::KeyName;
 
 /// Returns the idempotency key that marks lock request `claim` as withdrawn. It contains a space, so it
 /// cannot clash with a caller's key.

@@ -15,7 +15,8 @@ use holdfast_keys::{
     KeyReads, LeasePage, LockClient, PAGES_PER_DRONE, RenewKey, RenewOutcome, RenewRound, RenewStep,
     Renewable, Renewer, Round, page_number,
 };
-use holdfast_tables::{DroneId, ReadState, StateError, View};
+use holdfast_tables::{ReadState, StateError, View};
+use holdfast_types::DroneId;
 
 /// Maximum number of keys in one renewal command, so that one drone's log entry does not delay other drones.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
