@@ -18,7 +18,6 @@ use holdfast_api::files_record::FilesChange;
 use holdfast_api::files_socket::{FilesQuery, KEYS_PER_REPLY_MAX, KeyFiles};
 use holdfast_api::time::WallTime;
 use holdfast_files::FilesError;
-use holdfast_types::time::WallTime;
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

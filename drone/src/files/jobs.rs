@@ -18,7 +18,6 @@ use holdfast_api::files_record::{FilesChange, Generation, Save, SaveId, SaveKind
 use holdfast_api::files_socket::{FilesFailure, FilesJob, FilesQuery, Numbered};
 use holdfast_api::time::WallTime;
 use holdfast_files::NewSave;
-use holdfast_types::time::WallTime;
 use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

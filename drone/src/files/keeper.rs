@@ -20,7 +20,6 @@ use holdfast_api::time::WallTime;
 use holdfast_api::{DroneCondition, KeyConfig};
 use holdfast_files::{KeyStore, NewSave, Progress, Shares, WatchPool};
 use holdfast_types::files::Code;
-use holdfast_types::time::WallTime;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;

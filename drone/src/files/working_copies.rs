@@ -18,7 +18,6 @@ use holdfast_agent::files::{DiskSpace, WorkingCopyMeta};
 use holdfast_api::KeyConfig;
 use holdfast_api::time::WallTime;
 use holdfast_types::files::{CLUSTER_STORE, Generation, Usage};
-use holdfast_types::time::WallTime;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
