@@ -100,7 +100,7 @@ pub(crate) fn with_tips(mut error: Error, program: &Command, words: &[&str]) -> 
         typed.extend(rest.next());
         let mut lines = meant(program, &typed, depth);
         if lines.is_empty() {
-            // Suggest by the known words alone. The unknown one is a key (`etcdctl lock KEY`) or a typo.
+            // Nothing matched, so retry without the unknown word. It may be a key, as in `etcdctl lock KEY`.
             lines = from_table(&typed[..depth]);
         } else {
             error.remove(ContextKind::SuggestedSubcommand);

@@ -11,13 +11,13 @@ use holdfast_settings::duration_ms;
 /// Adapts `command` to the spellings used in `words`, which are the arguments before any `--`.
 pub(crate) fn adapt(command: Command, words: &[&str]) -> Command {
     let has_key_flag = words.iter().any(|word| word.split('=').next() == Some("--key"));
-    // Note a key set by the environment: a mistyped `--wait` value must then not be taken for the key.
+    // If the environment supplies the key, the word after `--wait` is always its value, never the key.
     let has_default_key =
         command.get_arguments().any(|arg| is_key_flag(arg) && !arg.get_default_values().is_empty());
     let command = if has_key_flag { command.mut_args(key_as_flag) } else { with_positional_key(command) };
     let value = words.iter().find_map(|word| word.strip_prefix("--wait=")).or(word_after_wait(words));
     let command = match value {
-        // A number after `--wait` is a duration, although 1 means true in the flag's environment variable.
+        // A number after `--wait` is a duration. Only in the environment variable does 1 mean true.
         Some(word) if word.starts_with(|c: char| c.is_ascii_digit()) => {
             change_wait(command, |arg| arg.value_parser(duration_ms("wait", ANY_MS)))
         }

@@ -64,7 +64,8 @@ impl Absence {
         self.first_other_ms.is_some()
     }
 
-    /// Returns whether cluster `id` responds at all `configured` URLs, and the client's at no `known` URL.
+    /// Returns whether cluster `id` has replaced ours: it responds at all `configured` URLs, and our own
+    /// cluster responds at none of the `known` ones.
     pub(crate) fn is_replaced_by(
         &self,
         id: &str,

@@ -135,7 +135,7 @@ impl Members {
         if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.list().members_refused(self.now_ms());
         }
-        // Take the membership version from the listing's own response, which may be from a lagging member.
+        // Use the membership version in this response: the member may lag, and its list is only that new.
         let version = version_in(&response).unwrap_or(0);
         let listed = MemberListing::read(response).await?.members;
         let urls: Vec<String> = listed.iter().filter_map(|member| member.url.clone()).collect();

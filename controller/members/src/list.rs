@@ -38,7 +38,6 @@ pub struct MemberList {
     /// The members' advertised URLs, which still reach the cluster if all of `configured` are gone.
     members: Vec<String>,
     members_version: u64,
-    /// When the list of members may be requested again.
     members_not_before_ms: u64,
     /// When the membership version was last seen in a response, or last polled for.
     news_at_ms: Option<u64>,
@@ -133,7 +132,7 @@ impl MemberList {
         }
     }
 
-    /// Returns whether cluster `id` responds at all configured URLs, and [`Self::cluster`] at no known URL.
+    /// Returns whether cluster `id` responds at all configured URLs, while ours responds at no known URL.
     pub fn is_replaced_by(&self, id: &str, now_ms: u64) -> bool {
         self.absence.is_replaced_by(id, &self.configured, &self.order(now_ms), now_ms)
     }
@@ -241,7 +240,7 @@ impl MemberList {
     pub fn failed(&mut self, url: &str, now_ms: u64) {
         self.avoided.retain(|_, period| now_ms < period.end + PROBATION_MS);
         let period_ms = match self.avoided.get(url) {
-            // Do not lengthen a cooldown that is still running: the controller was only a last resort.
+            // A failure during the cooldown restarts it at the same length: the attempt was a last resort.
             Some(last) if now_ms < last.end => last.end - last.start,
             Some(last) => ((last.end - last.start) * AVOID_GROWTH).min(AVOID_MS_MAX),
             None => AVOID_MS,

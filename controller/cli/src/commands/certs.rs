@@ -60,7 +60,6 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
     let CertsArgs { dir, hosts } = args;
     let made = |error: holdfast_tls::authority::Error| failed!("no certificate was created: {error}");
     let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
-    // Check for existing files before writing anything.
     for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {
         if path.exists() {
             return Err(exists(path));

@@ -206,7 +206,8 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
         result.remaining = Some(0);
         text = "accepts no new backends and has none".to_owned();
     } else if let Some(remaining) = result.remaining {
-        // `remaining` includes keys with unsaved files. The drain has succeeded, so ignore a failed lookup.
+        // `remaining` counts backends plus keys with unsaved files. Look up the drone to report them
+        // separately. Ignore a failed lookup, since the drain itself has succeeded.
         let drone = if remaining > 0 { find(client, &name, Some(cluster)).await.ok() } else { None };
         let unsaved = drone.and_then(|drone| drone.unsaved_files).unwrap_or(0);
         text += &format!(" and has {}", left(remaining.saturating_sub(unsaved), unsaved));

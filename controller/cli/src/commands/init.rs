@@ -113,12 +113,12 @@ pub(crate) async fn run(args: InitArgs, options: RequestOptions, out: &Out) -> R
         let earlier = AuthorityDir::read(&authority_dir).map_err(CliError::Failed)?;
         let domain = &earlier.settings.domain;
         problems.extend((*domain != shared.domain).then(|| repeat(&format!("--domain {domain}"))));
-        // The interrupted run's controller may be running, so the kind of store must not change.
+        // This is a rerun of `init`. Its controller may already run, so the kind of store must not change.
         if earlier.settings.has_built_in_store() != shared.has_built_in_store() {
             let store = earlier.settings.files_store.as_deref().unwrap_or("URL");
             problems.push(repeat(&format!("--files-store {store}")));
         }
-        // The interrupted run's drone may be running too, so the isolation flags must not change.
+        // The earlier `init` may have started the drone too, so the isolation flags must not change.
         let flags = isolation_flags(&earlier.settings);
         problems.extend((flags != isolation_flags(&shared)).then(|| repeat(&flags)));
         AuthorityDir { settings: shared, ..earlier }

@@ -118,7 +118,7 @@ pub(crate) async fn run(args: JoinArgs, options: RequestOptions, out: &Out) -> R
 
     machine.write(&layout)?;
     let joined = match joiner.join(&request).await {
-        // Undo the first write if the token is refused: it has just expired, or was just used up.
+        // The join token has just expired or been used up, so delete the machine record written above.
         Err(error) if !is_resumed && is_final(&error) => {
             delete(&layout.path(RECORD))?;
             return Err(unchanged(error));
@@ -148,8 +148,8 @@ fn is_remote(store: &str) -> bool {
     !is_cluster_store(store) && !store.starts_with("file:")
 }
 
-/// Tests that this machine can use the files store, and returns `shared` with this machine's way to reach it.
-/// This runs after the other checks, because a machine gets the credentials only when it is admitted.
+/// Tests that this machine can use the files store. Returns `shared` with this machine's own endpoint and
+/// CAs. This runs after the other checks, because a machine gets the credentials only when it is admitted.
 async fn with_own_store(
     shared: &SharedSettings,
     machine: &Machine,
@@ -228,7 +228,8 @@ async fn check_network(
     let greeting = random_hex();
     let is_controller = machine.has(MachineRole::Controller);
     let mut greeters = tokio::task::JoinSet::new();
-    // Skip a port that cannot be bound: the problem is local, or the controller of an earlier run holds it.
+    // Listens on `port` so that the members can test a connection to it. A port that cannot be bound is not
+    // tested: the problem is local, or the controller of an earlier run holds it.
     let mut listen = async |port: u16| {
         let listener = TcpListener::bind(machine.at(port)).await.ok()?;
         let greeting = greeting.clone();

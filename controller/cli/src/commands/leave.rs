@@ -86,7 +86,8 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     out.result(&json!({"name": name, "data": data, "settings": settings}), &lines.join("\n"))
 }
 
-/// Suggests `--force` after a failed request, but not after a refusal, where it could cause an outage.
+/// Adds the advice to use `--force` to a failed request. Other errors, such as a failed safety check, get no
+/// such advice, since forcing the leave could then cause an outage.
 fn with_next_step(error: CliError) -> CliError {
     match error {
         CliError::Client(_) => failed!(
@@ -141,7 +142,7 @@ async fn leave_cluster(
     }
 }
 
-/// Fails unless a majority of `others` is ready. The cluster would refuse the leave only after the drain.
+/// Fails unless most of the other controllers are ready. The cluster checks this too, but after the drain.
 async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
     let asked = join_all(
         others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
@@ -164,7 +165,7 @@ async fn wait_until_known(
     others: &[String],
     options: &RequestOptions,
 ) -> Result<(), CliError> {
-    // Use the backup token, because the machine's own token is not allowed to list machines.
+    // List the machines with the hourly backup's access token: the machine's own token may not list them.
     let token = layout.read_variables(BACKUP_ENV)?.remove("HOLDFAST_TOKEN");
     let options = RequestOptions { deadline_ms: LISTING_MS_MAX, all_unreachable_ms: 0, ..options.clone() };
     // Use a new client for each request, because a reused one would learn the leader and ask it, not `url`.
@@ -175,7 +176,8 @@ async fn wait_until_known(
         Some(BTreeSet::from_iter(machines.into_iter().map(|other| other.name)))
     };
     let check = async || {
-        // Wait for no machine if the local controller is down, since none can learn the members from it.
+        // Find the machines that report only to this machine's controller. If that controller is down, treat
+        // the set as empty: waiting is pointless, since they cannot learn the other members from it.
         let mut dependent = reporting_to(machine.url()).await.unwrap_or_default();
         for names in join_all(others.iter().cloned().map(&reporting_to)).await.into_iter().flatten() {
             dependent.retain(|name| !names.contains(name));
@@ -195,7 +197,7 @@ async fn wait_until_known(
 
 /// Drains this machine's drone, and waits until it has neither backends nor unsaved files.
 async fn drain(client: &Client, machine: &Machine, deadline_ms: u64) -> Result<(), CliError> {
-    // Only the first request carries the deadline.
+    // Send the deadline only with the first request: it is relative, so resending it would postpone it.
     let unsent_deadline_ms = Cell::new(Some(deadline_ms));
     let check = async || {
         let request = DrainRequest { deadline_ms: unsent_deadline_ms.take(), undo: false };

@@ -29,12 +29,10 @@ pub(crate) enum CliError {
     Io { doing: String, error: std::io::Error },
 }
 
-/// Formats a [`CliError::Failed`].
 macro_rules! failed {
     ($($message:tt)+) => { $crate::common::CliError::Failed(format!($($message)+)) };
 }
 
-/// Formats a [`CliError::Usage`].
 macro_rules! usage {
     ($($message:tt)+) => { $crate::common::CliError::Usage(format!($($message)+)) };
 }

@@ -32,7 +32,6 @@ pub(crate) fn time_left(ms: i64) -> String {
 
 /// Formats a Unix time as `2026-11-24T22:56:22Z`. For a cluster time, use `Clock::time`.
 pub(crate) fn time(ms: u64) -> String {
-    // Keep the date and time, and drop the fraction of a second.
     format!("{:.19}Z", rfc3339(ms))
 }
 

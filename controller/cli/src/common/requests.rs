@@ -29,7 +29,6 @@ pub(crate) async fn wait_until<T>(
     (|| check()).retry(every(pause, timeout)).when(|error| matches!(error, CliError::Failed(_))).await
 }
 
-/// Returns a clone of `client` whose options `change` has adjusted.
 pub(crate) fn adjusted(client: &Client, change: impl FnOnce(&mut RequestOptions)) -> Client {
     let mut options = client.options().clone();
     change(&mut options);

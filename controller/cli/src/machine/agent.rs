@@ -112,7 +112,6 @@ async fn repeat(
     Ok(())
 }
 
-/// The state that the agent's three loops share.
 struct Agent<'a> {
     layout: &'a Layout,
     machine: &'a Machine,

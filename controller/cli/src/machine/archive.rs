@@ -15,7 +15,6 @@ use serde_json::json;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// The directory with the drop-ins of the systemd units.
 const UNITS_DIR: &str = "etc/systemd/system";
 
 #[derive(Debug, Args)]

@@ -204,7 +204,7 @@ fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec
     bound.iter().filter_map(problem).collect()
 }
 
-/// Warns if other servers use ports 80 or 53, which ACME needs. They may forward, so it is no error.
+/// Warns if another server has port 80 or 53, which ACME needs. Not an error: it may forward to the proxy.
 pub(crate) fn warn_of_challenge_ports(args: &MachineArgs, machine: &Machine, out: &Out) {
     if !machine.has(MachineRole::Proxy) {
         return;

@@ -173,7 +173,7 @@ fn urls_text(plan: &Plan<'_>, acme: Option<&AcmeStatus>) -> String {
         return format!("https://*.{}, with certificates from {}", plan.shared.domain, acme.directory);
     }
     let ca = plan.layout.path(PROXY_CA);
-    // Word the advice as a condition: a joining machine may lack a token to check for a public certificate.
+    // Say "if": a joining machine may have no token that can check whether a public certificate exists.
     format!(
         "https://*.{}; if the cluster has no public certificate, trust {}",
         plan.shared.domain,

@@ -40,8 +40,8 @@ pub(crate) async fn require_choices(layout: &Layout) -> Result<(), CliError> {
     layout.update(DRONE_ENV, &with_choices(text, isolation.is_some_and(|isolation| !isolation.is_on))?)
 }
 
-/// Returns the drone's settings, failing unless they choose isolation and a backend user. `is_turned_off` is
-/// true after `machines isolate-backends --off`, which 0.7 applies by removing the variable.
+/// Returns the drone's settings `text`, failing unless it sets isolation (on or off) and a backend user.
+/// `is_turned_off` means that version 0.7 turned isolation off by removing its variable, which is put back.
 fn with_choices(text: String, is_turned_off: bool) -> Result<String, CliError> {
     let set = variables(&text);
     let lacks = |name: &str| set.get(name).is_none_or(String::is_empty);

@@ -35,7 +35,6 @@ pub(crate) const CA: &str = "ca.pem";
 pub(crate) const PROXY_CA: &str = "proxy-ca.pem";
 pub(crate) const STORE_CA: &str = "store-ca.pem";
 pub(crate) const BACKUP_CA: &str = "backup-ca.pem";
-/// File that records the applied version of the shared settings.
 pub(crate) const APPLIED: &str = "applied.json";
 /// Marker file that exists while the running drone uses outdated settings.
 pub(crate) const STALE_DRONE: &str = "stale-drone";

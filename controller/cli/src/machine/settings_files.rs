@@ -80,7 +80,7 @@ impl Plan<'_> {
         self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
     }
 
-    /// Generates `cli.toml` with the machine's most powerful token. Even the weakest can read the status.
+    /// Generates `cli.toml` with this machine's most privileged access token. All can read the status.
     fn cli(&self) -> String {
         let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
         let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
@@ -186,7 +186,7 @@ fn lines<'a>(settings: impl IntoIterator<Item = (&'a str, String)>) -> String {
 
 pub(super) fn with_isolation(text: &str, isolation: &IsolationSettings) -> String {
     let mut new = BTreeMap::from([(ISOLATE_VARIABLE.to_owned(), isolation.is_on.to_string())]);
-    // Allow the inbound addresses even if isolation is off, since older backends are still isolated.
+    // Write the allowed networks even if isolation is off: backends that started earlier are still isolated.
     if !isolation.allow_inbound.is_empty() {
         new.insert(INBOUND_VARIABLE.to_owned(), isolation.allow_inbound.join(","));
     }

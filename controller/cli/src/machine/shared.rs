@@ -82,7 +82,8 @@ pub(crate) fn apply(layout: &Layout, new: Joined) -> Result<(), CliError> {
             write_drone_settings(layout, &updated)?;
         }
     }
-    // Stop if an upgrade only refetched this version: the older program applied all but `isolation`.
+    // If this version was already applied, we fetched it again only because the program was upgraded. The
+    // older program applied everything except `isolation`, which is handled above.
     if is_same_version {
         return Applied::write(layout, &settings);
     }

@@ -18,7 +18,7 @@ pub(crate) struct Rollout {
     pub(crate) restarted: u64,
     /// A message for each key that does not run.
     pub(crate) failing: Vec<String>,
-    /// How many `failing` keys count against the new version: they were starting, and had not failed before.
+    /// How many `failing` keys are blamed on the new version: they were starting, and had not failed before.
     pub(crate) blamed: usize,
     /// The keys that failed with the new version, and were pinned to their previous one.
     pub(crate) pinned: Vec<PinnedKey>,
@@ -26,7 +26,7 @@ pub(crate) struct Rollout {
     pub(crate) stopped_by: Option<Setback>,
 }
 
-/// Whether a restarted key is watched for failure during later restarts, or before them.
+/// Whether to watch a restarted key for failure while restarting the next keys, or before moving on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WatchMode {
     Meanwhile,

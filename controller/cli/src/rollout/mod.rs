@@ -27,10 +27,10 @@ pub(crate) const POLL: Duration = Duration::from_millis(100);
 pub(crate) const RETRY: Duration = Duration::from_millis(500);
 /// Failed starts after which a key counts as failed. The retry uses another drone, in case one is faulty.
 pub(crate) const STARTS_MAX: usize = 2;
-/// Limit on failed starts with a new version before a key with files returns to its previous version. Two
-/// normally suffice, but a failure counts half on a drone that is suspected of being faulty.
+/// Maximum failed starts with a new version before a key with files goes back to its previous version.
+/// Normally that takes two, but a failure on a drone that is suspected of being faulty counts only half.
 const FIRST_STARTS_MAX: usize = 4;
-/// How long a restart waits for the old backend's final save, after which the key can use a less busy drone.
+/// How long a restart waits for the old backend's final save. Once saved, the key can move to another drone.
 const RESTART_WAIT_MS: u64 = 5_000;
 /// How long the cluster lets a start wait for the old backend's final save.
 const SAVE_WAIT: Duration = Duration::from_secs(60);
@@ -69,7 +69,7 @@ pub(crate) struct Restarter<'a> {
     pub(crate) name: &'a str,
     pub(crate) out: &'a Out,
     timeout_ms: u64,
-    /// Whether each start has its own timeout, which then also bounds the wait for a drone.
+    /// Whether each start attempt has its own timeout. If so, that timeout replaces `NO_DRONE_MAX`.
     pub(crate) times_each_start: bool,
 }
 
@@ -114,8 +114,8 @@ impl<'a> Restarter<'a> {
         only: Option<&KeyConfig>,
         suspect: &[u64],
     ) -> Result<Vec<TemplateKey>, ClientError> {
-        // List the kept and suspended keys of all templates, to exclude those that are suspended or kept
-        // running with another template. A list filtered by this template would omit them.
+        // Fetch the kept and suspended keys, so that we can skip those that are suspended or kept running
+        // with another template. Do not filter by template, which would hide exactly those keys.
         let ruled = match self.client.list_kept_keys(None, None).try_collect::<Vec<_>>().await {
             // A tenant's token may restart its keys but may not list kept keys.
             Err(error) if error.kind() == Some(Forbidden) => Vec::new(),
@@ -126,7 +126,7 @@ impl<'a> Restarter<'a> {
         let mut backends = self.backends(only).await?;
         backends.retain(|backend| ruled.get(&key_id(&backend.key)).is_none_or(may_start));
         let now = cluster_now(&self.client).await?;
-        // A key that runs only for its alarm does not count as kept: it may be a job, which may exit with 0.
+        // A key started by its alarm does not count as kept running: it may be a job that exits normally.
         let is_kept = |key: &KeyConfig| ruled.get(&key_id(key)).is_some_and(|kept| !kept.by_alarm);
         Ok(keys_of(backends, is_kept, suspect, now).into_values().collect())
     }
@@ -217,7 +217,7 @@ impl<'a> Restarter<'a> {
         let ended_at = Instant::now();
         let mut had_drone_at = ended_at;
         loop {
-            // If the key is kept running, the leader starts it, and the connect only finds that backend.
+            // The cluster itself restarts a kept-running key; this call then just finds the new backend.
             match self.connect_within(&key.key, RESTART_WAIT_MS).await? {
                 Ok(id) => {
                     if let Some(new) = self.follow(&id, watch_ms, state).await?.filter(works) {
@@ -226,7 +226,8 @@ impl<'a> Restarter<'a> {
                     had_drone_at = Instant::now();
                 }
                 Err(NotStarted { why, lacks_drone }) => {
-                    // Do not count the wait for the key's final save, which is also refused as "no drone".
+                    // A connect also gets "no drone" while the key awaits its final save. That wait must not
+                    // count towards `NO_DRONE_MAX`.
                     let awaits_save = ended_at.elapsed() < SAVE_WAIT && self.is_unsaved(&key.key).await;
                     if !lacks_drone || self.times_each_start || awaits_save {
                         had_drone_at = Instant::now();

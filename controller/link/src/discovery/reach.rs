@@ -65,7 +65,7 @@ impl Discovery {
             StatusCode::OK => {
                 Ok(MemberListing::read(response).await.ok_or("it is no controller")?.answered_by)
             }
-            // Count a refusal as reachable, since a `--forward-auth` service may allow only WebSocket paths.
+            // A 401 or 403 still counts as reachable: a `--forward-auth` service may allow only WebSockets.
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if !may_list => Ok(None),
             status => Err(format!("HTTP {status}")),
         }

@@ -11,7 +11,6 @@ const BYTES_MAX: u64 = 256 * 1024;
 const DELAY: Duration = Duration::from_millis(200);
 /// Caps the measured round trip, since a longer one indicates queueing and must not enlarge the window.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// The link's rate is measured over this time.
 const RATE_SPAN: Duration = Duration::from_secs(1);
 
 /// The send window of one socket. Positions are byte offsets from the start of the session.

@@ -205,7 +205,7 @@ async fn follow_key(
 /// Returns the key's oldest backend whose fencing token is at least `from`.
 async fn next_backend(client: &Client, of: &KeyArgs, from: u64) -> Result<Option<BackendInfo>, CliError> {
     let mut backends = client.key_status(&of.name, &of.namespace).await?.backends;
-    // `key_status` has only the latest backends. If all are newer than `from`, use the slower full listing.
+    // `key_status` omits older backends. If the one we want may be among them, list all of them (slower).
     if backends.last().is_some_and(|oldest| oldest.fencing_token > from) {
         let mut query = BackendQuery::default();
         (query.key, query.namespace) = (Some(of.name.clone()), Some(of.namespace.clone()));

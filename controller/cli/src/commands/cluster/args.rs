@@ -105,7 +105,8 @@ started on the cluster's data directories.")]
     FormatLevel {
         /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
-        /// Raise the level even if its access rules may break applications; a refusal names them
+        /// Raise the format level even if its access rules may break applications; without --force, the
+        /// command then fails and lists those applications
         #[arg(long, requires = "level")]
         force: bool,
     },

@@ -119,7 +119,7 @@ async fn init(
                 let members = formed.members.iter().map(|it| format!("{} at {}", it.id, it.peer_addr));
                 let members = Vec::from_iter(members).join(", ");
                 let id = &formed.cluster_id;
-                // Wait for the first election: until then, only the controller at `url` has the members.
+                // Wait for the first leader: until then, only this controller has the member list.
                 if !elects_first_leader(client, url).await {
                     return Err(failed!(
                         "all members of cluster {id} have responded ({members}), but it has no leader yet. \
@@ -177,7 +177,7 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
         if !is_ready {
             return Err(failed!("{url} is not ready; `holdfast cluster status` shows why"));
         }
-        // Stop after a `holdfast dev` cluster's last controller: it may have fewer than `urls` lists.
+        // A `holdfast dev` cluster may have fewer controllers than `urls`, so stop after its last one.
         if position + 1 >= await_dev_cluster(&texts, until).await? {
             break;
         }
@@ -230,7 +230,7 @@ pub(crate) async fn wait_for_vote(
         let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
-            // A leader may not be a full voter yet, so repeat `set_member`, which returns its role.
+            // The role "leader" does not say if the member votes yet. Repeating `set_member` does.
             Some("leader") => retry_if_changing(client, || client.set_member(change)).await?.role == "voter",
             role => role == Some("follower"),
         };

@@ -111,7 +111,7 @@ pub(super) async fn poll(client: &Client, urls: &[ControllerUrl]) -> Result<Stat
     let mut problems: Vec<String> = findings.iter().map(Finding::to_string).collect();
     let mut handover_obstacles =
         Vec::from_iter(findings.iter().filter(|it| degrades(it)).map(Finding::to_string));
-    // Handing leadership over needs the leader's own URL, so a member unreachable from here is an obstacle.
+    // Members that this program cannot reach count too: a handover request goes to the leader's own URL.
     handover_obstacles
         .extend(view.members.iter().filter_map(|it| unreported_problem(it, &findings, &views, &[])));
     let mut notes = Vec::new();

@@ -14,7 +14,7 @@ pub(super) async fn transfer(
         return Ok(false);
     }
     let mut response = client.transfer_leader_at(&url, to).await;
-    // Behind a port-forward the leader's own URL is unreachable, so look for it among the user's `urls`.
+    // If the leader's advertised URL is unreachable, as behind a port-forward, try the URLs the user gave.
     for given in urls.iter().filter(|given| given.as_str() != url) {
         if matches!(response, Err(ClientError::Unreachable { .. }))
             && (urls.len() == 1

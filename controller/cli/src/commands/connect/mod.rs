@@ -103,7 +103,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
 fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     let spawn_config = args.spawn.config(&args.pool)?;
     let needs_name = !args.namespace.is_empty() || !args.tag.is_empty();
-    // Generate a name here, since the controllers do so only for a key without namespace and tag.
+    // Pick a random key name if needed: the controllers pick one only if there is no namespace and no tag.
     let key = args.key.clone().or_else(|| needs_name.then(|| format!("lk-{:032x}", rand::random::<u128>())));
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
         return Err(usage!("--key-url needs a --template, from which the URL starts the key"));
@@ -191,7 +191,8 @@ async fn follow(client: &Client, response: &mut ConnectResponse, out: &Out) -> R
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(why_not_ready(&response.backend_id, &message)));
             }
-            // Fetch the address, which the stream omits. A terminating backend has none, so keep reading.
+            // The status stream omits the address, so fetch it. If the backend is already terminating, it has
+            // none: keep reading the stream.
             BackendStatus::Ready => {
                 if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address

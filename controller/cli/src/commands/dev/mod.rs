@@ -149,7 +149,6 @@ pub(crate) async fn run(
     options: RequestOptions,
     out: &Out,
 ) -> Result<(), CliError> {
-    // Validate the flags before creating a directory.
     let planned = Plan::new(&args, Path::new("/"), false)?;
     let Some(DevCommand::Kill(command)) = args.command else { return run_cluster(args, out).await };
     let given = Vec::from_iter(controllers.iter().map(|url| url.as_str().to_owned()));

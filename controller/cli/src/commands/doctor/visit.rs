@@ -107,7 +107,7 @@ async fn visit_proxies(client: &Client, url: &str, ca: Option<&Path>) -> Vec<Dia
     machines.retain(|machine| machine.roles.contains(&MachineRole::Proxy));
     let mut proxies: Vec<_> =
         machines.into_iter().filter_map(|machine| machine.report?.proxy_address).collect();
-    // An unreachable proxy is only a warning if the cluster lists none, as after a setup by hand.
+    // If the cluster lists no proxies, we guess one from the URL, so failing to reach it is only a warning.
     let if_unreachable = if proxies.is_empty() { Grade::Warn } else { Grade::Fail };
     if proxies.is_empty() {
         proxies.push(if host_name(host) == host { format!("{host}:443") } else { host.to_owned() });

@@ -96,8 +96,8 @@ async fn back_up(
     check_claims(target, source, &claims).await?;
     copy_claims(&claims, target).await?;
 
-    // Snapshot the controllers before listing the keys, and store the snapshot after copying the keys, so
-    // that it refers to no save newer than the target's.
+    // Take the controllers' snapshot before listing the keys, and store it only after copying them. That way,
+    // every save that the snapshot mentions is no newer than the key's save in the backup.
     let controllers =
         if args.with_controllers { Some(snapshot::save_temporary(client).await?) } else { None };
     let records = client.list_files_and_code().await?;

@@ -44,8 +44,8 @@ pub(super) async fn refuse_vanished_backup(client: &Client, target: &Store) -> R
     ))
 }
 
-/// Refuses a backup `target` that another cluster owns. `claims` lists the source store's owners as (cluster
-/// id, epoch). After `holdfast files move`, it may lack earlier owners that `target` still records.
+/// Fails if another cluster owns the backup `target`. `claims` lists the source store's owners as (cluster
+/// id, epoch). After `holdfast files move`, `claims` may lack earlier owners that `target` still records.
 pub(super) async fn check_claims(
     target: &Store,
     source: &SourceStore<'_>,
@@ -63,7 +63,7 @@ pub(super) async fn check_claims(
         return Ok(());
     };
     let mut advice = "Name an unused prefix or directory".to_owned();
-    // An ownership claim in common means that the other cluster was restored from this one, maybe as a test.
+    // If both stores share a past owner, the target's owner was restored from this cluster, maybe as a test.
     if let Some(shared) = present.iter().rposition(|claim| claims.contains(claim)) {
         let later = present.iter().filter(|claim| claim.1 >= present[shared].1).filter(is_foreign);
         let objects =

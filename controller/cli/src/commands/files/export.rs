@@ -65,7 +65,7 @@ pub(super) async fn refuse_moved(client: &Client, of: &KeyArgs) -> Result<(), Cl
             "the files of {of} are not in the built-in store; add --files-store {}",
             clean(&info.store)
         )),
-        // Allow the export if the record is missing or unreadable, as it may be after a restore.
+        // Allow the export if the cluster's record of the key is missing or unreadable, as after a restore.
         _ => Ok(()),
     }
 }

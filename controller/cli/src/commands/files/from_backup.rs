@@ -44,7 +44,8 @@ impl BackupRestore {
         })?;
         let recorded = if_found(client.files(&of.name, &of.namespace).await)?;
         let stores = client.files_stores().await?;
-        // Ignore a deleted key's recorded store if no drone uses it, since the key can start in another.
+        // Restore into the store that the key last used, unless its files were deleted and no drone uses that
+        // store any more. Such a key is free to start in another store.
         let is_offered = |url: &str| stores.iter().any(|store| store.url == url && store.drones > 0);
         let recorded = recorded.filter(|info| info.state != FilesState::Deleted || is_offered(&info.store));
         let to = match args.change.files_store.clone().or(recorded.map(|info| info.store)) {
@@ -72,7 +73,7 @@ impl BackupRestore {
             import::replace_files(client, &self.to, &request, archive, Some(origin), out)
         );
         match exported {
-            // Report the import's result: `Disk` only means that a failed import has closed the pipe.
+            // A `Disk` error means that the import failed and closed the pipe, so report the import's error.
             Ok(()) | Err(FilesError::Disk(_)) => Ok(imported?.0),
             Err(error) => Err(failed!(
                 "nothing was restored, because the save {} cannot be read from the backup: {}",

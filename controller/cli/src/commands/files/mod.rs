@@ -166,7 +166,8 @@ async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
         if info.state == FilesState::Running {
-            // A new backend cancelled the save. Ask again: polling does not show when a running key is saved.
+            // The key restarted, which cancelled the save. Request another: polling cannot tell when a
+            // running backend's files have been saved.
             info = ask().await?;
         }
     }
@@ -218,7 +219,7 @@ async fn delete(client: &Client, args: &ChangeArgs, yes: bool, out: &Out) -> Res
     }
     import::wait_for_abandoned_lock(client, &args.key).await;
     let info = progress::until("deleting", client.delete_files(&request)).await.map_err(explained)?;
-    // Ignore an error, such as a token that is restricted to templates gets.
+    // Check whether the key has an alarm. Ignore errors: a token limited to templates may not read this.
     let known = known_key(client, &args.key.name, &args.key.namespace).await.ok().flatten();
     if known.is_some_and(|known| known.alarm.is_some()) {
         out.note(

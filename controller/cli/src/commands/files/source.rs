@@ -99,8 +99,8 @@ impl<'a> SourceStore<'a> {
         if !key.has_record {
             return Ok(files.largest().await?);
         }
-        // Consider only saves from before this cluster owned the store. A save of this cluster's own epoch
-        // that its record of the key lacks was never committed.
+        // Look for a later save left by the store's previous owner. Ignore saves written under this cluster's
+        // ownership: if the cluster has no record of one, it was never committed.
         let inherited = files.save_ids().await?.into_iter().find(|id| id.generation.epoch < self.epoch);
         match inherited.filter(|id| Some(*id) > known) {
             Some(id) => Ok(Some(files.read_save(id).await?)),

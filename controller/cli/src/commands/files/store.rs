@@ -51,7 +51,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
             largest => largest?.ok_or_else(|| no_save(store, of)),
         };
     };
-    // A mistyped id and a lost save both appear as damage, so word the error for both.
+    // A mistyped save id and a lost save both read as damage, so the message must fit either case.
     or_damage(files.read_save(id).await)?.map_err(|why| {
         let why = clean(&why);
         failed!("{url} has no readable save {id} of {of}: {why}; `holdfast files history` lists its saves")

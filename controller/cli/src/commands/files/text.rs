@@ -74,8 +74,8 @@ pub(crate) fn state_fields(
     ]
 }
 
-/// Formats the record that a key resumed without its drone's working copy. Every failover writes one, even if
-/// nothing was lost, so it is labelled a loss only if a store take-over wrote it.
+/// Formats a note that a key resumed from a save instead of its drone's working copy. Every failover records
+/// this, even if nothing was lost, so the label says "loss" only after a take-over of the store.
 fn loss_field(loss: &FilesLoss, clock: &Clock) -> (&'static str, String) {
     let at = clock.time(loss.at_ms);
     let drone = &loss.drone;

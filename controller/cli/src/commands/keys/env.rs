@@ -79,7 +79,7 @@ async fn warn_of_unlisted(client: &Client, request: &ChangeKeyEnv, out: &Out) {
     for (variable, value) in
         request.env.iter().filter(|(variable, value)| value.is_some() && !listed.contains(variable))
     {
-        // Hide a name that may be the last line of a base64 secret, which parses as a name without a value.
+        // Do not print a name that may be secret: a stray base64 line like `c2VjZA==` parses as a variable.
         let may_be_secret = matches!(value.as_deref(), Some("" | "=")) && !variable.contains('_');
         let variable = if may_be_secret { "one of the empty variables" } else { variable.as_str() };
         out.note(&format!("warning: no template has {variable} in its key_env, so no backend gets it yet"));

@@ -138,7 +138,8 @@ fn read_input(mut to: DuplexStream) -> io::Result<()> {
     }
 }
 
-/// Forwards standard input. Returns only on failure, so that the command never takes cut input as complete.
+/// Forwards standard input to the command. Returns only on failure, and then without sending EOF, so that the
+/// command never mistakes truncated input for complete input.
 async fn pass_input(execution: &Execution, is_interactive: bool) -> CliError {
     if is_interactive {
         let was_terminal = io::stdin().is_terminal();

@@ -191,7 +191,7 @@ impl<'a> Change<'a> {
                 self.take(step, next).await?;
                 continue;
             }
-            // Revoke all join tokens: a modified client could still use a stolen one from the old CA.
+            // Revoke all join tokens: a thief with a modified client could use one despite the new CA.
             for token in self.client.list_join_tokens().await? {
                 self.client.revoke_join_token(&token.name).await?;
                 text +=

@@ -166,7 +166,7 @@ async fn remove(client: &Client, args: &RemoveArgs, out: &Out) -> Result<(), Cli
         false => client.remove_machine_with(name, accept_loss).await,
     };
     match retry_if_changing(client, ask).await {
-        // A first attempt whose response was lost may have revoked the token that the retry used.
+        // The removal may have succeeded and revoked our own token, which made a retry fail.
         Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
             return Err(failed!(
                 "this command's token was revoked meanwhile. If it was one of {name}'s, {name} is removed; `holdfast machines list` \

@@ -31,7 +31,8 @@ pub(super) async fn get_consent(here: &ThisMachine, client: &Client) -> Result<(
 
 /// Describes the changes in this machine's old state that the new cluster lacks, if any.
 async fn find(here: &ThisMachine, client: &Client) -> Result<Option<String>, CliError> {
-    // Export only temporarily: a later restore would take the export's newer heartbeats for a divergence.
+    // Export the old state to a temporary file only. If it stayed among the backups, a later restore would
+    // see its newer heartbeats and conclude that the two clusters had diverged.
     let exported = state::export(here, &here.layout.data.join(BACKUPS)).await;
     let warn = |why: String| {
         here.out.note(&format!(

@@ -19,7 +19,7 @@ impl LogEnd {
         Self { cluster_id: header.cluster_id.clone(), term: header.term, index: header.index, is_exported }
     }
 
-    /// Returns true if this log may have uncommitted entries, and `other` has a later term in its cluster.
+    /// Returns true if this log may end in uncommitted entries, and `other` has a later term of this cluster.
     fn is_overruled_by(&self, other: &Self) -> bool {
         self.is_exported && other.cluster_id == self.cluster_id && other.term > self.term
     }

@@ -68,7 +68,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     }
     let is_fetched = |file: &Path| fetched.iter().any(|it| it.path() == file);
     let ends = Vec::from_iter(files.iter().filter_map(|file| log_end(file)));
-    // Sort newest first. Put unreadable files before all, so that each is warned of: it may be the newest.
+    // Sort newest first. An unreadable file may be the newest, so put it first, where it gets a warning.
     files.sort_by_cached_key(|file| Reverse(log_end(file).map_or((u64::MAX, 0), |end| end.rank(&ends))));
     let mut states: Vec<ChosenState> = Vec::new();
     for file in files {
@@ -113,7 +113,7 @@ pub(super) async fn newest(here: &ThisMachine, remote: Option<&Store>) -> Result
     ))
 }
 
-/// Returns the log position of the most recently written file, which is the export if there is one.
+/// Returns the log position of the newest of `files`: the old controller's exported state, if there is one.
 fn last_position(files: &[PathBuf]) -> Option<StatePosition> {
     let headers = files.iter().filter_map(|file| Some(open(file).ok()?.header().clone()));
     let last = headers.max_by_key(|header| header.made_at_ms)?;
@@ -155,8 +155,8 @@ fn choose(
     Ok(Some(tips[row]))
 }
 
-/// Asks the operator to confirm `chosen`, the state of a cluster that was restored from `parent`, since that
-/// restore may have been only practice. `store` has the backup of `parent`; `None` means a local file.
+/// Asks the operator to confirm `chosen`. Its cluster was restored from `parent`, possibly only as a test.
+/// `store` is where the backup of `parent` is kept, or `None` if that is a local file.
 fn confirm_branch(
     here: &ThisMachine,
     chosen: &ChosenState,
@@ -216,7 +216,6 @@ pub(super) async fn export(here: &ThisMachine, dir: &Path) -> io::Result<Option<
     Ok(Some(partial))
 }
 
-/// Persists an exported state as one of the backups in `dir`.
 fn keep(partial: NamedTempFile, dir: &Path) -> io::Result<()> {
     let index = open(partial.path()).map_err(io::Error::other)?.header().index;
     persist(partial, &dir.join(format!("{EXPORTED_PREFIX}{index}.backup")))

@@ -59,7 +59,7 @@ pub(super) struct Decisions {
     guard_killed: bool,
     pub(super) lost: Option<Lost>,
     pub(super) code: Option<u8>,
-    /// The signal that killed the command, or that cut short the grace period of its leftover processes.
+    /// The signal that killed the command, or that made us kill its leftover processes early.
     died_of: Option<i32>,
     pub(super) not_started: Option<String>,
     /// The reason why no containment method was available, if none was.
@@ -105,7 +105,7 @@ impl Decisions {
 
     fn lose(&mut self, why: Lost) {
         self.lost = Some(why);
-        // Order a kill only on `NotHolder`. If a deadline has passed, the guard ends the command by itself.
+        // If the cluster says we do not hold the key, order a kill. The guard enforces deadlines by itself.
         if why == Lost::NotHolder {
             self.told.end = Some(EndNow::Hard);
         }
@@ -169,14 +169,14 @@ impl Decisions {
                 self.code = code.or_else(|| signal.map(code_of));
                 self.died_of = signal;
                 self.main = None;
-                // Stop timing the guard: the command's leftover processes get a grace period first.
+                // The guard is not overdue: it first gives the command's leftover processes time to exit.
                 if self.told.end != Some(EndNow::Hard) {
                     self.overdue_since = None;
                 }
             }
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
-            // Ignore a kill that this process requested. Any other means that the deadline has passed.
+            // The guard is killing the command. Unless we asked for that, the lease's deadline has passed.
             Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
@@ -203,7 +203,6 @@ impl Decisions {
         }
     }
 
-    /// Returns true if this program has received SIGINT or SIGTERM.
     pub(super) fn is_stopped(&self) -> bool {
         self.received.iter().copied().any(is_stop)
     }

@@ -308,8 +308,8 @@ async fn hold(
             Some(step) => Some(step),
             None => {
                 let event = tokio::select! {
-                    // Poll signals first: one that is seen only after the exit that it caused would cut short
-                    // the grace period of the command's leftover processes.
+                    // Poll signals first. If we saw the command's exit before the signal that caused it, we
+                    // would take the signal as a request to kill the leftover processes at once.
                     biased;
                     signal = signals.next() => Event::Signal(signal),
                     event = guarded.next() => match event {
@@ -352,7 +352,7 @@ async fn hold(
         guarded.kill();
         return Ok(Left::Nothing);
     }
-    // As PID 1, wait only until the hard deadline: this process's exit kills all others, of any user.
+    // As PID 1, stop waiting at the hard deadline: when PID 1 exits, the kernel kills all other processes.
     let left_ms =
         if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
     let kill_timeout = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));

@@ -81,7 +81,8 @@ impl Witness {
                 // Check the sender first: if it is idle, all its signals have reached the witness process.
                 let is_sender_done = is_idle(last_sender(signal as i32), SENDER_TIMEOUT);
                 if self.received.contains(signal) || self.pending().contains(signal) {
-                    // The command got it too. Wait to absorb repeats: timeout(1) signals child, then group.
+                    // The command got the signal too, so do not forward it. Wait out duplicates: timeout(1)
+                    // signals first its child and then the whole process group.
                     sleep_until(at).await;
                 } else if is_sender_done {
                     self.undecided.pop_front();

@@ -362,7 +362,7 @@ pub(crate) fn longest_ttl(given: Option<&str>, data_dir: &Path, out: &Out) -> Re
 }
 
 async fn restore(mut args: RestoreArgs, out: &Out) -> Result<(), CliError> {
-    // Skip `--quarantine` when restoring a data directory: that must be of format 0, whose ttl was fixed.
+    // Only a backup file needs `--quarantine`. A directory must be of format 0, in which the ttl was fixed.
     if !args.file.is_dir() {
         args.quarantine = Some(longest_ttl(args.quarantine.as_deref(), &args.data_dir, out)?);
     }

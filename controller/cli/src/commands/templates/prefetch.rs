@@ -80,7 +80,6 @@ struct Download {
     failures: u32,
 }
 
-/// Download progress by drone name.
 #[derive(Default)]
 struct Downloads(BTreeMap<String, Download>);
 

@@ -177,8 +177,8 @@ impl KeptKeys {
         key.is_ready() && !self.is_outdated(key) && age_ms >= Some(settle_ms)
     }
 
-    /// Picks the next key on which to test the newest version, before any healthy key is restarted: one that
-    /// is down or failing or else, while `working` is 0, one that already runs that version.
+    /// Picks the next key on which to test the newest version without restarting a healthy key. Prefers a key
+    /// that is down or failing. Otherwise, if no key is `working` yet, picks one that runs that version.
     fn next_to_prove(&self, working: usize) -> Option<TemplateKey> {
         let unhealthy =
             self.keys.iter().find(|key| !key.is_ready() || (key.was_failing && self.is_outdated(key)));

@@ -160,7 +160,7 @@ async fn release_all(client: &Client, holder: &str) -> Result<(), ClientError> {
 
 fn report(evidence: &Evidence, criteria: &Criteria, out: &Out) -> Result<(), CliError> {
     let report = judge(evidence, criteria);
-    // Defer a printing error: a closed pipe exits with 0, which must not hide a failed verdict.
+    // Hold back a printing error: on a closed pipe we would exit with 0, even though the drill failed.
     let printed = out.result(&report, &report.text());
     let outcome = match report.verdict {
         Grade::Passed => return printed,

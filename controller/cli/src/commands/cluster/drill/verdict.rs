@@ -187,7 +187,7 @@ fn observed_losses(evidence: &Evidence, criteria: &Criteria) -> (Grade, String) 
         _ if !evidence.is_watch_complete => {
             (Inconclusive, "the drill kept its locks, but did not watch the other keys to the end".to_owned())
         }
-        // Pass despite the other key's expiry: handovers are brief, so its holder probably quit earlier.
+        // Another program's key expired. Pass anyway: a leader handover is too brief to be the likely cause.
         Some((_, expired)) => (Passed, format!("the drill kept its locks; not counted: {expired}")),
         None if evidence.counts.keys_of_lost_machines > 0 => {
             let keys = count(evidence.counts.keys_of_lost_machines, "key");

@@ -72,14 +72,15 @@ pub(super) async fn run(
     }
     let named = store::normal_url(args.files_store.as_deref())?;
     let stores = client.files_stores().await?;
-    // If only the target store is in use, a move is being rerun: default to the most recently claimed other.
+    // Choose the default source store. If only the target has keys or drones, an earlier move is being rerun,
+    // and its source is the other store that was claimed last.
     let others = || stores.iter().filter(|store| store.url != target.url());
     let last = others().max_by_key(|store| store.epoch).map(|store| store.url.clone());
     let named =
         if others().all(|store| store.keys == 0 && store.drones == 0) { named.or(last) } else { named };
     let chosen = source::choose(&stores, named.as_deref(), target.url())?;
     let source = SourceStore::on_record(client, access, chosen).await?;
-    // Do not read a built-in store that all keys have left: the voters may have no replicas of it.
+    // Do not read the built-in store if all keys have moved out of it: the controllers may have no copy left.
     let is_left = chosen.url == CLUSTER_STORE
         && chosen.keys == 0
         && stores.iter().any(|store| store.url == target.url() && store.epoch > chosen.epoch);
@@ -102,7 +103,7 @@ pub(super) async fn run(
     let from = mover.source.store.url();
     let to = mover.target.url();
     if stores.iter().any(|store| store.url == to && store.drones > 0) {
-        // Record this cluster's claim on the target store now, so that the drones that have it can use it.
+        // Record now that this cluster owns the target store, so that drones configured with it can use it.
         mover.switch(&[]).await?;
     }
 
@@ -138,8 +139,9 @@ pub(super) async fn run(
     out.result(&result(keys), &format!("moved {} from {from} to {to}.\n{notes}", count(keys as u64, "key")))
 }
 
-/// Completes when a signal aborts the move. Once keys are being switched, finishing restarts them soonest, so
-/// the first signal only warns, and only Ctrl-C aborts after it. A lost terminal can send SIGHUP twice.
+/// Completes when a signal aborts the move. Once keys are being switched to the new store, aborting would
+/// leave them unable to start. The first signal then only prints a warning, and only a further Ctrl-C aborts:
+/// a lost terminal can send SIGHUP twice.
 async fn until_given_up(
     mut next_signal: impl AsyncFnMut() -> i32,
     is_half_done: &AtomicBool,
@@ -305,7 +307,7 @@ impl Mover<'_> {
         let completed = self.source.with_latest(key, save, complete).await?;
         // Copy every earlier save that still exists, since this command does not know `--files-keep`.
         self.copy_earlier(key, &completed.history(WallTime::now().wall_ms(), u64::MAX)).await?;
-        // Return the original `save` if its id is unchanged, because the cluster compares it with its record.
+        // If the same save was copied, return `save` unchanged: it must match the cluster's record.
         Ok(Some(if completed.save.id == save.id { save } else { completed.save }))
     }
 
@@ -330,8 +332,9 @@ impl Mover<'_> {
         }
         for batch in keys.chunks(MOVED_KEYS_MAX) {
             for (&(key, save), mut problem) in batch.iter().zip(self.switch(batch).await?) {
-                // Retry a refused key with the save in the cluster's record. If the key has run since this
-                // cluster took over the source store, any later save there is the former owner's.
+                // If the cluster refused the key, retry with the save that the cluster has on record. We may
+                // have picked a later save, left by the store's former owner. That save is obsolete if the
+                // key has run in this cluster.
                 if problem.is_some() && key.has_record && save != key.known {
                     problem = match self.copy(key, key.known).await {
                         Ok(known) => self.switch(&[(key, known)]).await?.pop().flatten(),
@@ -396,8 +399,8 @@ async fn claim(
         target.claim(&source.cluster_id, epoch).await?;
         target.check_owner(&source.cluster_id, epoch).await?;
     }
-    // Copy the source's earlier ownership claims to the target, so that a restore of the target accepts a
-    // backup of the source. Do this last, or an interruption would leave a former cluster as the owner.
+    // Copy the source store's list of past owners to the target, so that after a restore the target still
+    // accepts a backup of the source. Do this last, or an interruption would leave a past owner as the owner.
     let refuses_foreign = url == CLUSTER_STORE && stores.iter().any(|it| it.url == url && it.epoch.is_some());
     earlier.retain(|(id, claimed)| *claimed < epoch && (*id == source.cluster_id || !refuses_foreign));
     copy_claims(&earlier, target).await?;

@@ -147,7 +147,7 @@ async fn copy_key(of: &SourceKey, from: &BackupBranch<'_>, built_in: &Store) -> 
         return Ok(filled);
     }
     is_deleted |= matches!(target.largest().await, Ok(Some(Save { kind: SaveKind::Delete, .. })));
-    // Skip a deleted key's named saves, unless they are template code: a restore can revive the template.
+    // Skip a deleted key's named saves. Keep those of template code: a restore can bring the template back.
     if is_deleted && !is_code_key(&of.namespace, &of.name) {
         return Ok(filled);
     }

@@ -22,8 +22,8 @@ pub(super) async fn states(
     Ok(files.iter().filter_map(|file| Some(check(file.path()).ok()?.known_state())).collect())
 }
 
-/// Returns the ownership claims, in the backup, of the clusters whose saves are to be used. With `yes`, does
-/// not ask, and follows the cluster that wrote the controllers' replicas and the restored state.
+/// Chooses whose saves to take from the backup, and returns those clusters' ownership claims. With `yes`,
+/// does not ask, and chooses the cluster from which the controllers' replicas and restored state come.
 pub(super) fn choose<'a>(
     sources: FilesSources<'a>,
     records: &[FilesInfo],

@@ -20,7 +20,7 @@ pub(crate) async fn forget_lost(client: &Client, store: &Store, out: &Out) -> Re
             report_lost_code(client, &record, &files, out).await?;
             continue;
         }
-        // Skip a key with no saves at all: the store may only look empty, for example if it is not mounted.
+        // Skip a key if the store has none of its saves: the store may just be unmounted, with nothing lost.
         if record.head.is_some() && files.largest_id().await?.is_none() {
             continue;
         }

@@ -97,11 +97,12 @@ fn possible_loss(backup: Option<&Store>) -> String {
     )
 }
 
-/// Returns true if only the built-in store is in use. Returns false on errors, so the controller chooses.
+/// Returns true if only the built-in store is in use. Returns false if the stores cannot be listed, which
+/// leaves the choice of store to the controller.
 pub(crate) async fn has_only_built_in(client: &Client) -> bool {
     let Ok(stores) = client.files_stores().await else { return false };
     if stores.is_empty() {
-        // Look for data in the replicas: the restored state may predate the built-in store's first use.
+        // The restored state lists no store, but may predate the first save. See if any controller has files.
         return client.files_status().await.is_ok_and(|it| it.controllers.iter().any(|copy| copy.bytes > 0));
     }
     let is_built_in = |store: &FilesStoreInfo| store.url == CLUSTER_STORE;
@@ -144,7 +145,6 @@ async fn list_losses(client: &Client, has_backup: bool, out: &Out) -> Result<(),
     Ok(())
 }
 
-/// Returns true if the store has every object of the save `id`.
 async fn is_complete(files: &KeyStore, id: SaveId) -> Result<bool, FilesError> {
     let Ok(save) = or_damage(files.read_save(id).await)? else { return Ok(false) };
     Ok(!files.without_incomplete(&[save]).await?.is_empty())

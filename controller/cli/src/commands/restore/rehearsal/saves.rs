@@ -170,7 +170,7 @@ async fn read_key(
 ) -> Result<KeyFindings, FilesError> {
     let files = store.key(&key.0, &key.1);
     let mut found = nothing_found(key, recorded);
-    // List the saves to try, as a restore would: all that a backup keeps, but only a live store's last one.
+    // List the saves that a restore would try: every save in a backup, but only the last one in a live store.
     let candidates = match backup {
         Some(backup) => {
             let kept = backup.saves(&files).await?;
@@ -188,7 +188,7 @@ async fn read_key(
         },
     };
     for save in candidates {
-        // A save that records a deletion counts even if it is damaged, so do not verify it.
+        // Do not verify a save that marks a deletion: the files count as deleted even if it is damaged.
         if save.kind != SaveKind::Delete
             && let Some(why) = files.damage_in([save.id].into()).await?.remove(&save.id)
         {
@@ -198,7 +198,7 @@ async fn read_key(
         found.save = Some(save);
         break;
     }
-    // Skip a deleted key's checkpoints, unless they are template code: a restore can revive the template.
+    // Verify the checkpoints, except a deleted key's. Always verify template code: a restore can revive it.
     if found.save.is_none_or(|save| save.kind != SaveKind::Delete) || is_code_key(&key.0, &key.1) {
         let unread = recorded.checkpoints.iter().filter(|save| Some(**save) != found.save);
         let damage = files.damage_in(unread.map(|save| save.id).collect()).await?;

@@ -19,7 +19,7 @@ const RESTORE_WAIT: Duration = Duration::from_secs(130);
 pub(super) struct TrialFiles {
     key: KeyConfig,
     pub(super) version: u64,
-    /// Each save that was the key's latest at a poll. A crash loop can push saves out of the key's history.
+    /// The key's saves seen so far, remembered because a crash loop can push them out of the key's history.
     saves: BTreeMap<SaveId, Save>,
     /// The most recently returned advice, kept to avoid repeating it.
     advised: Option<String>,

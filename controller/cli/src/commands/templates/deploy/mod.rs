@@ -117,7 +117,7 @@ pub(crate) async fn run(
         if history.trial.is_some() && client.withdraw_trial(&name).await? {
             out.note("the trial of another version is withdrawn");
         }
-        // If the template has only one version, test it again, so that a failed first deploy fails again.
+        // If the template has only one version, test it again: repeating a failed first deploy must not pass.
         if let Some(key) = try_key.filter(|_| history.versions.len() == 1) {
             trial::try_first_version(&restarter, history.current, &config, &key).await?;
         }
@@ -280,7 +280,7 @@ async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliErro
         Change::Released { previous } => ("released", Some(previous), 1),
         Change::RolledBack => ("restored", None, 1),
     };
-    // After a trial, restart even keys whose version has identical content, as `--force` requires.
+    // After a new release, restart keys even if their version has the same content: `--force` needs that.
     let is_outdated = |key: &TemplateKey| {
         key.version().is_some_and(|runs| {
             runs != version

@@ -41,7 +41,7 @@ pub(super) async fn run(
         let trying = known.iter().find(|key| key.version() == Some(trial.version));
         trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()
     });
-    // Resume an earlier trial only if it already has a key, and try that key first.
+    // If an interrupted deploy has already picked a key for the trial, resume that trial with that key.
     let is_attached = chosen.is_some();
     if spares_running {
         known.retain(|it| chosen.iter().chain(&try_key).any(|key| key_id(key) == key_id(&it.key)));
@@ -120,8 +120,8 @@ pub(super) async fn run(
                 format!("{named} is back on version {old}, and no other key got the new one{hint}")
             }
             Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
-            // Try no other key. The new version may have damaged this one, and the cluster would not blame
-            // the version for further failures of a key that is already failing.
+            // The key fails with the old version too, so the new one may have damaged it: try no other key.
+            // The cluster would not blame the new version, since it ignores keys that already fail.
             Restarted::Fails(ended) => format!(
                 "{named} now fails with version {old} too: {}\n\
                  The new version may have changed its data, so no other key got it.",
@@ -168,7 +168,6 @@ pub(super) async fn try_first_version(
     }
 }
 
-/// Returns the key's recent backends that have failed with `version`.
 async fn failures(
     restarter: &Restarter<'_>,
     key: &TemplateKey,
@@ -202,8 +201,8 @@ async fn harm(
 }
 
 /// Returns the keys to try, in order: the already `chosen` key; ready keys that are neither failing nor
-/// pinned; `try_key`; other ready keys; keys that are kept running or starting. Each group has `try_key`
-/// first, then the keys that are kept running, since they also reveal a version that exits with 0.
+/// pinned; `try_key`; other ready keys; keys that are kept running or starting. Within a group, `try_key`
+/// comes first. Kept-running keys come next: they are the stricter test, since even exit code 0 is a failure.
 fn candidates(
     known: &[TemplateKey],
     chosen: Option<KeyConfig>,
@@ -256,8 +255,8 @@ async fn verdict(
             Ok(id) => {
                 let backend = client.get_backend(&id).await?;
                 if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
-                    // The backend runs another version, so terminate it. If its replacement does too, the
-                    // trial is skipping this key, so withdraw the trial.
+                    // The backend does not run the trial version, so terminate it. If its replacement does
+                    // not either, the cluster is not giving the version to this key, so withdraw the trial.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
                         files.wait_for_save(client, &id).await;
@@ -270,8 +269,8 @@ async fn verdict(
             }
             Err(refusal) => refusal.why,
         };
-        // Withdraw the trial from a key that was already failing and keeps failing: its failures decide
-        // nothing, and once it has served with the new version, it is not moved back to the old one.
+        // Withdraw the trial if the key failed before it and keeps failing. The cluster would never decide:
+        // it ignores such failures, and does not move a key back once it has served with the new version.
         if known.was_failing
             && failures(restarter, known, version).await?.len() > 2 * STARTS_MAX
             && client.withdraw_trial(name).await?

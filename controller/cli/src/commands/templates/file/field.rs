@@ -61,7 +61,6 @@ impl FieldPath {
         Self(self.0.iter().cloned().chain([step]).collect())
     }
 
-    /// Returns the field's value in `config`, or `null` if it is missing.
     pub(super) fn value<'a>(&self, config: &'a Value) -> &'a Value {
         self.0.iter().fold(config, |value, step| match step {
             PathStep::Name(name) => &value[name],
