@@ -99,8 +99,8 @@ impl<'a> OrderAttempt<'a> {
         Some(RenewalPlan::revised(validity_ms, issued.renew_at_ms, &advice, self.ms_after(Duration::ZERO)))
     }
 
-    /// Checks the name's DNS, and returns an address of it at which no proxy responds, if any. Such an
-    /// address is an error if only one more order may fail this hour, so that this last order is not wasted.
+    /// Checks the name's DNS, and returns any resolved address at which no proxy responds. Fails on such an
+    /// address if the hourly limit allows only one more failed order, so as not to waste that order.
     async fn check_name(&self) -> Result<Option<IpAddr>, AcmeError> {
         let name = &self.lease.name;
         let failed = self.failed_orders;

@@ -29,7 +29,8 @@ pub async fn order_certificates(app: App) {
     let mut attempts = JoinSet::new();
     let mut running = HashMap::<String, tokio::task::AbortHandle>::new();
     loop {
-        // Add jitter, so that controllers that cannot reach the CA do not always win the lease.
+        // Poll at random intervals. Otherwise a controller that cannot reach the CA might always poll first,
+        // and so always win the lease for ordering a certificate.
         tokio::time::sleep(jittered(POLL_INTERVAL, rand::random())).await;
         while attempts.try_join_next().is_some() {}
         running.retain(|_, attempt| !attempt.is_finished());
@@ -47,8 +48,9 @@ pub async fn order_certificates(app: App) {
 async fn due_names(app: App, limit: usize) -> Result<Vec<String>, Box<dyn Error + Send + Sync>> {
     let mut point = app.store.local();
     if point.view.tls_settings()?.acme.is_some() {
-        // Read linearizably, so that a lagging replica takes no ACME lease. The read also tells a follower
-        // the leader's time, so it can take over from an idle leader of release 0.7 that cannot reach the CA.
+        // Read linearizably, so that a lagging replica takes no ACME lease. The read also gives a follower
+        // the current cluster time, which an idle leader of release 0.7 does not write to the log. The
+        // follower needs that time to take over orders if such a leader cannot reach the CA.
         point = app.read_when_possible().await?;
     }
     // Scan on a blocking thread: when ordering is first enabled, all hosts are due at once.

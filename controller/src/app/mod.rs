@@ -180,7 +180,7 @@ async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
     }
 }
 
-/// Restarts the wait for machines' status reports after each outage, since reporting needs a leader.
+/// Restarts the timeout for machines' status reports after each outage, as they need a leader to report.
 async fn expect_reports(store: Store, writes: SeenWrites, reports: MachineReports) {
     let mut is_expecting = false;
     loop {

@@ -186,7 +186,6 @@ impl Plan {
         Topic::key(self.key.as_name())
     }
 
-    /// Returns true if a backend started by this connect would have files.
     fn may_have_files(&self) -> bool {
         let of_template = self.template.as_ref().map(|from| from.record.template.launch.options());
         let options = self.spawn.as_ref().map(|spawn| &spawn.options).or(of_template);
@@ -197,7 +196,6 @@ impl Plan {
         Starter::Connect { is_generated: self.key_is_generated }
     }
 
-    /// Loads the current version of template `name` into the plan.
     fn read_template(&mut self, app: &App, point: ReadPoint, name: String) -> Result<ReadPoint, Failure> {
         let template = PlannedTemplate::read(app, &point, name, &self.key)?;
         self.key_url_ttl_ms.map_or(Ok(()), |ttl_ms| template.check(&self.key, &self.visitor, ttl_ms))?;
@@ -507,7 +505,8 @@ async fn propose(
             if placed.is_err() && refusals == 1 {
                 placed = plan.place(app, &present, None)?;
             }
-            // Wait for a drone, unless the Idempotency-Key may have a recorded result: then propose first.
+            // Wait for a drone. With an Idempotency-Key, first propose once without a drone, since an earlier
+            // request's result may be replayed.
             if let Err(shortage) = &placed
                 && (idempotency.is_none() || refusals > 0)
             {
@@ -540,7 +539,8 @@ async fn propose(
     }
 }
 
-/// Returns the log index of a replayed request's first attempt, so that a retry cannot undo a revocation.
+/// Returns the log index of a replayed request's first attempt. The retry's token is issued as of that index,
+/// so that any revocation since then also voids it.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let point = app.read_back().await?;
     Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))

@@ -14,7 +14,8 @@ use holdfast_types::DroneId;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Least time a connect must have left to wait for a save that lets its key move off a crowded drone.
+/// A connect waits for its key's files to be saved only if more than this remains of its timeout. Saving lets
+/// the key move off a crowded drone.
 const WAIT_LEFT_MIN: Duration = Duration::from_secs(2);
 
 /// The fields of a command that say where its backend may run. The default names no drone.

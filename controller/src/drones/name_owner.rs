@@ -12,9 +12,9 @@ use holdfast_tables::{ReadState, StateError, View};
 /// The reason for refusing a drone whose name is taken. Short enough for a close frame.
 pub const OWNED_ELSEWHERE: &str = "its backends are in another data directory: give this drone another --name, or wait until their keys expire";
 
-/// Returns true if a drone with another data directory has this name and has a backend whose key can still be
-/// renewed. That ends when the keys expire or the drone is declared lost, so a replacement drone does not
-/// wait forever. Backends that the drone never reported do not count, since they may be on no disk.
+/// Returns true if the name belongs to a drone with another data directory, which has a backend whose key can
+/// still be renewed. That claim ends when the keys expire or the drone is declared lost, so a replacement
+/// does not wait forever. Backends that the drone never reported do not count, since they may be on no disk.
 pub fn is_owned_elsewhere<R: ReadState>(
     view: &View<R>,
     register: &RegisterDrone,

@@ -60,7 +60,7 @@ impl DroneJob for FilesJob {
         SessionRequest::Files(self, to)
     }
 
-    /// Returns true: a job that replaces files carries a lock's token, which can commit only one save.
+    /// Always true. Even a job that replaces files is safe to resend, as its lock commits only one save.
     fn is_repeatable(&self) -> bool {
         true
     }

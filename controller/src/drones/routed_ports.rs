@@ -41,7 +41,7 @@ pub fn routed_ports<R: ReadState>(
             is_here != Some(false) && live < LIVE_MAX
         })?;
     }
-    // Read terminated backends after live ones, so that none is missed by terminating in between.
+    // Read terminated backends after live ones, so that one that terminates in between is not missed.
     let mut window_ms = cluster.ceiling_ms();
     let terminated = loop {
         let terminated = view.terminated(now_ms.saturating_sub(window_ms), TERMINATED_MAX)?;

@@ -292,7 +292,7 @@ impl<'a> SuitableDrones<'a> {
         self.list.pools.get(&(cluster.to_owned(), pool.to_owned()))
     }
 
-    /// Returns a superset of the suitable drones of `cluster` and `pool`: those with the rarest label.
+    /// Narrows the drones of `cluster` and `pool` to those that have the rarest of the required labels.
     fn among(&self, cluster: &str, pool: &str) -> &'a [Arc<ListedDrone>] {
         let Some(pool) = self.pool(cluster, pool) else { return &[] };
         let with = |(name, value): (&String, &String)| {

@@ -41,7 +41,6 @@ pub async fn check_access(app: &App, caller: &Caller, key: &KeyConfig) -> Result
     check_template(&view, caller, key, template.as_deref())
 }
 
-/// Reads the record of the key's files linearizably.
 pub async fn record_of(app: &App, key: &KeyConfig) -> Result<FilesRecord, Failure> {
     let record = app.read(Consistency::Linearizable).await?.view.files(key)?;
     record.ok_or_else(|| Failure::not_found("the key has no files"))

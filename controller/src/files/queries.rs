@@ -30,7 +30,8 @@ use tokio::time::timeout;
 
 /// Most keys read for a reply. The reply samples them at random, so failing keys cannot starve the others.
 const CHOICE_MAX: usize = 4096;
-/// How long a small save waits for the replicas, while it holds one of the session's query slots.
+/// How long a drone's query to commit a small save waits for the replicas of the built-in store. Short, since
+/// each drone may have only a limited number of queries pending.
 const COPIES_DEADLINE: Duration = Duration::from_secs(2);
 /// Limits the concurrent state scans of all drones' queries.
 static SCANS: Semaphore = Semaphore::const_new(2);
@@ -126,7 +127,7 @@ impl QueryingDrone {
         epoch: u64,
         change: &FilesChange,
     ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
-        // A drone may briefly use the old store after the cluster has moved. Open no key's files there.
+        // Refuse to open a key's files in a store that the cluster has left, which a drone may briefly use.
         if matches!(change, FilesChange::Open { .. })
             && self.app.names.borrow().former_stores.contains(&self.store)
         {
@@ -255,7 +256,8 @@ impl QueryingDrone {
                 "resuming a key without its unsaved files: their drone is lost"
             );
         }
-        // Wait for this replica to apply the entry if it may lag, since the reply reads the store's epoch.
+        // The reply includes the store's epoch from the local state. If that may be stale, first wait until
+        // this replica has applied the proposed change.
         let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
         if verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
             self.apply(answer.index).await?;

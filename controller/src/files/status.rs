@@ -33,7 +33,8 @@ pub fn held_by<R: ReadState>(
     }
 }
 
-/// Returns the state of the drone that last opened the key's files, or `None` if that backend has the key.
+/// Returns the state of the drone where the key's files were last opened. Returns `None` if the backend that
+/// opened them still holds the key.
 fn ended_at<R: ReadState>(
     view: &View<R>,
     key: &KeyConfig,

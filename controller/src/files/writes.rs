@@ -30,7 +30,6 @@ enum NextMove {
     Wait,
 }
 
-/// Returns the backend's save mode, or `None` if it has no files.
 pub fn save_mode(backend: &BackendRecord) -> Option<SaveMode> {
     Some(backend.start.as_ref()?.files.as_ref()?.save)
 }

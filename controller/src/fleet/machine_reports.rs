@@ -42,7 +42,6 @@ impl MachineReports {
         self.0.lock().since_ms = Some(now_ms);
     }
 
-    /// Sets the number of machines, which determines the report interval.
     pub fn set_machines(&self, count: usize) {
         self.0.lock().machines = count;
     }

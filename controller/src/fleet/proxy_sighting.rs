@@ -47,7 +47,8 @@ impl ProxySighting {
         };
         let outside = if is_here { own.advertised } else { from };
         let translated = outside.filter(|address| is_routable(address) && !machine.contains(address));
-        // Ignore a loopback listen address: visitors then come through a front server, on the cluster's port.
+        // Ignore a loopback listen address. Visitors then reach the proxy through another server in front of
+        // it, on the port in the cluster's name.
         let listen = self.listen.filter(|listen| !listen.ip().is_loopback());
         let named_port = cluster.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let port = listen.map(|listen| listen.port()).or(named_port).unwrap_or(HTTPS_PORT);

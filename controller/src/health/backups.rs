@@ -32,8 +32,9 @@ pub fn statuses(record: BackupsRecord, now: WallTime) -> Vec<BackupStatus> {
     all
 }
 
-/// Reports failed and overdue backups. An unscheduled target may be a one-off or a typo, so its failure is a
-/// problem only if it has succeeded before, and its age only if it has a retention period.
+/// Reports failed and overdue backups. A target without a schedule may be a one-off or a typo. So a failed
+/// backup to it is a problem only if an earlier one succeeded, and an overdue backup only if the target has a
+/// retention period.
 pub fn judge(record: BackupsRecord, now: WallTime) -> Health {
     let mut problems = Vec::new();
     let mut notes = Vec::new();

@@ -26,11 +26,12 @@ const FAILURES_MIN: u32 = 3;
 const FREE_MS_MAX: u64 = 10_000;
 /// Like [`FREE_MS_MAX`], for a key started by its alarm. Longer, since many alarms can be due at once.
 const ALARM_FREE_MS_MAX: u64 = 60_000;
-/// An alarm that stays due for longer gets a note rather than a problem, as its backend may still be working.
+/// The health check notes an alarm that fired but is unfinished this long after its time. That is not
+/// reported as a problem, since the alarm's backend may still be working.
 const ALARM_DUE_MS_MAX: u64 = 60 * 60 * 1000;
 /// A kept key counts as down once its backend has been starting or terminating for this long.
 const CHANGING_MS_MAX: u64 = 60_000;
-/// How long the health check mentions a template version that failed its trial, unless another is stored.
+/// How long the health check mentions that a template's newest version failed its trial.
 const FAILED_TRIAL_NOTED_MS: u64 = 7 * holdfast_tables::DAY_MS;
 const SCAN_ROWS: usize = 128;
 /// Maximum running backends whose versions are checked, split evenly among the drones.
@@ -220,7 +221,8 @@ impl Fleet {
         for ((name, version), keys) in running {
             let Some(current) = view.template(&name)?.filter(|it| it.version != version) else { continue };
             let stored = view.template_version(&name, version)?;
-            // Skip a version equal to the current one, and templates in a trial, which a deploy would cancel.
+            // Do not report these keys as outdated if their version has the same content as the current one,
+            // or if the template has a version on trial, which a deploy would cancel.
             if stored.is_some_and(|it| it.template.source_json == current.template.source_json)
                 || view.trial(&name)?.is_some()
             {

@@ -239,8 +239,8 @@ fn wrong_controller_clock(
     finding
 }
 
-/// Reports a failing or silent drone. Suggests `drones lost` only if it is silent, since declaring a live
-/// drone lost would give its keys second backends.
+/// Reports a failing or silent drone. Suggests `holdfast drones lost` only for a silent one, since declaring
+/// a live drone lost would start a second backend for each of its keys.
 fn unwell(state: &str, drone: &DroneRecord, fleet: &Fleet) -> Option<Finding> {
     let name = &drone.name;
     let backends = drone.backend_count;
@@ -307,7 +307,7 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
     )
 }
 
-/// Notes that a pool's drones use different stores. Not a problem, since moving files needs both stores.
+/// Notes that a pool's drones use different stores. Only a note, as this is normal while files are moved.
 fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
     let mut stores = BTreeMap::<String, Vec<String>>::new();
     for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {

@@ -93,7 +93,7 @@ impl Members {
 
     /// Returns a finding for each other cluster that a restore has left running.
     fn other_clusters(&self) -> Vec<Finding> {
-        // Ignore other clusters seen at a member's URL: that machine stopped its old controller to join.
+        // Ignore another cluster seen at a current member's URL: that machine has since joined this cluster.
         let has_joined = |url: &str| self.own.members.iter().any(|member| member.url.as_deref() == Some(url));
         let mut clusters: BTreeMap<(&str, bool), BTreeSet<&str>> = BTreeMap::new();
         for other in self.views().flat_map(|view| &view.other_clusters) {
@@ -192,8 +192,8 @@ impl Members {
         }
         let leader = self.own.leader?;
         let led = self.seen_by(leader, id);
-        // Find the controllers that cannot reach this member. Skip those that measure no round-trip times,
-        // whose list is empty: any other controller lists at least itself.
+        // Find the controllers that cannot reach this member. Skip a controller with empty `round_trips`: it
+        // does not measure them at all, or it would list at least itself.
         let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {

@@ -51,7 +51,8 @@ fn add_leader_headers(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
     if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
         response.headers_mut().insert(LEADER_HEADER, value);
-        // Send at least 1, since clients read 0 as "no members known". No membership has log index 1.
+        // Send the membership's log index, but at least 1, since clients read 0 as "no members known". The
+        // value 1 is unambiguous, because no real membership has that index.
         let members = HeaderValue::from(app.store.membership_index().max(1));
         response.headers_mut().insert(MEMBERS_HEADER, members);
     }

@@ -205,14 +205,12 @@ impl Operation {
         self.filters_by_namespace().query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
     }
 
-    /// Adds the `consistency` parameter of an endpoint that reads the replicated state.
     pub fn reads(self) -> Self {
         let about = "`local` needs no leader, and may be stale.";
         let schema = words(&["linearizable", "local"]).default(Some("linearizable".into()));
         self.query("consistency", schema, about).common(&[400, 500, 503])
     }
 
-    /// Adds the `limit` and `cursor` parameters of a paged listing.
     pub fn paged(self) -> Self {
         let limit = integer(1, LIST_LIMIT_MAX as u64).default(Some(LIST_LIMIT_DEFAULT.into()));
         self.query("limit", limit, "Maximum number of rows.")
@@ -247,7 +245,6 @@ impl Operation {
         self.with_body(JSON, schema.into(), Required::False)
     }
 
-    /// Describes a binary request body of `media_type`.
     pub fn octets(self, media_type: &str) -> Self {
         self.with_body(media_type, of_type(Type::String).into(), Required::True)
     }

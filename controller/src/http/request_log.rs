@@ -28,7 +28,6 @@ impl NamedRequest {
         Some(Self { request_id, method: request.method().clone(), path: shortened(request.uri().path()) })
     }
 
-    /// Logs the request, and echoes its id in `response`.
     pub fn log(self, response: Response) -> Response {
         let Self { request_id, method, path } = self;
         log_answer(&request_id, &method, &path, response.status(), response.extensions().get().copied());

@@ -17,7 +17,8 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;
-    // Fail if the id is already a member. That must be another disk: this controller stops asking once added.
+    // Fail if `--id` is already a member's id. That member must have another data directory, since this
+    // controller stops asking to join once it is added.
     if request.id.is_some() && !added.updated {
         return Err(format!(
             "member {} exists: if its disk was replaced, remove it, and give a new --id or none",

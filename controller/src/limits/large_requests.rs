@@ -24,7 +24,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Longest pause after a poll of a large request. A slower poll had another cause, such as a stalled disk.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
-/// The throttle's permit for batched lock renewals. It is separate, so that a flood cannot expire locks.
+/// The throttle's separate permit for batched lock renewals, so that other large requests cannot delay them
+/// until the locks expire.
 static ROUNDS_TURN: Semaphore = Semaphore::const_new(1);
 
 /// Returns true if the request's body may be large enough to need [`serve_throttled`].
@@ -35,7 +36,6 @@ pub fn may_be_large(request: &Request) -> bool {
     request.body().size_hint().exact().is_none_or(|bytes| bytes > bytes_max as u64) && !is_object_path(path)
 }
 
-/// Runs `serve` with throttling, for a request that [may be large](may_be_large).
 pub async fn serve_throttled<F: Future<Output = Response>>(
     request: Request,
     serve: impl FnOnce(Request) -> F,
@@ -48,7 +48,8 @@ pub async fn serve_throttled<F: Future<Output = Response>>(
     poll_throttled(turn, &read, serve(request.map(|body| counted(body, read.clone())))).await
 }
 
-/// Counts the bytes of `body` in `read`. Yields once it is large, so that parsing starts only when throttled.
+/// Adds the size of each chunk of `body` to `read`. Yields to the scheduler when the body becomes large, so
+/// that the throttle takes effect before parsing starts.
 fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());

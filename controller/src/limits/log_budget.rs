@@ -26,7 +26,6 @@ impl Budget {
     }
 }
 
-/// Returns true if the rate limit allows one more line about a request.
 pub fn may_log_line() -> bool {
     let number = BUDGET.lock().count(Instant::now());
     if number == LINES_MAX + 1 {

@@ -134,8 +134,9 @@ impl LeaderContact {
         self.failing = Some((first, now));
     }
 
-    /// Records a proposal that failed while this replica leads. Restarts the failure timer if entries were
-    /// applied since the last failure: the leader is then only slow, and reconnecting drones would add load.
+    /// Records a proposal that failed while this replica leads. If entries were applied since the last
+    /// failure, the leader is only slow. `failing` is then reset, so that drones are not told to reconnect,
+    /// which adds load.
     fn failed_as_leader(&mut self, applied: u64, now: Instant) {
         if std::mem::replace(&mut self.applied_as_leader, applied) < applied {
             self.failing = None;
@@ -152,7 +153,7 @@ impl LeaderContact {
     /// Returns how long this replica, now at index `applied`, has lacked an entry seen in a response.
     fn behind_for(&mut self, applied: u64, now: Instant) -> Duration {
         if self.missing.is_some_and(|(index, _)| index <= applied) {
-            // The awaited entry is applied, so track the newest one. Its arrival time is unknown: use `now`.
+            // Track the newest entry that this replica lacks. When it was first seen is unknown: use `now`.
             self.missing = (self.newest > applied).then_some((self.newest, now));
         }
         self.missing.map_or(Duration::ZERO, |(_, since)| now.saturating_duration_since(since))

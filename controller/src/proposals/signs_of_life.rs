@@ -17,8 +17,8 @@ const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
 pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long a session's first heartbeat waits to be batched. Short, since placement needs it.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
-/// A heartbeat, except a session's first, waits up to `renew_ms` divided by this to be batched. The wait is
-/// short because it shortens the first lease of each new backend.
+/// A heartbeat, except a session's first, waits up to `renew_ms` divided by this to be batched. Keep the wait
+/// short: a new backend's first lease counts from its drone's last recorded heartbeat.
 const WAITS_PER_RENEW: u64 = 100;
 /// Longest batching delay of a heartbeat. Short, since a drone with no recent one can lose its name.
 const WAIT_MAX: Duration = Duration::from_millis(300);
@@ -58,7 +58,6 @@ fn wait_max(is_first: bool, lease: &LeaseConfig) -> Duration {
     if is_first { FIRST_WAIT } else { later }
 }
 
-/// Keeps only the latest heartbeat of each session.
 fn latest(mut items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
     items.sort_by(|a, b| {
         (a.drone_id, &a.session, b.local_time_ms).cmp(&(b.drone_id, &b.session, a.local_time_ms))

@@ -66,7 +66,7 @@ pub enum Found {
     Pending,
 }
 
-/// The state of a route lookup. It is kept while the proxy repeats the lookup, so that no failure is missed.
+/// The state of a route lookup. It outlives the proxy's retries, so that no failed start is missed.
 #[derive(Debug, Default)]
 pub struct Search {
     /// The backends whose starts this lookup has waited for, oldest first.
@@ -91,7 +91,7 @@ enum Next {
     Respond(Found),
     /// Wait for a change of this backend, which holds the key.
     Await(String, NoRoute),
-    /// Start the key, unless all candidate drones are in `failed_on`: those on which this version failed.
+    /// Start the key, unless this template version has already failed on every candidate drone (`failed_on`).
     Start {
         current: Box<TemplateRecord>,
         failed_on: Vec<DroneId>,
@@ -252,7 +252,8 @@ fn decide<R: ReadState>(
     let mut domains = key_domain.into_iter().flat_map(|domain| names.key_domains(domain));
     let is_own_host = domains.any(|domain| host_name(&key_url::host(&token.key, &domain)) == question.host)
         || key_hosts::find(view, names, question.host)?.is_some_and(is_keys);
-    // Accept a proxy of the template's cluster, or of the running backend's, as the template may have moved.
+    // The proxy must serve the template's cluster or the running backend's. These differ if the template has
+    // moved to another cluster.
     if !is_own_host || !(proxy.serves(&cluster) || is_held_in_cluster(view, &token.key, proxy)?) {
         return nowhere(NoRoute::WrongHost);
     }
@@ -282,7 +283,8 @@ fn decide<R: ReadState>(
             return nowhere(NoRoute::Frozen);
         }
         Ok(StartDecision::Free(current)) => {
-            // Exclude no drone if the key can fall back to its previous template version.
+            // List the drones on which this version failed, so that they are not retried. List none if the
+            // key can fall back to its previous template version.
             let can_go_back = view.key_versions(&token.key)?.is_some_and(|it| it.setback.is_some());
             let failed = tried.iter().filter(|backend| has_failed(backend, version) && !can_go_back);
             let failed_on = failed.map(|backend| backend.drone.id).collect();
@@ -350,8 +352,8 @@ fn can_hold(proxy: &AskingProxy, template: &Template) -> bool {
     template.launch.options().files.as_ref().is_none_or(|files| proxy.can_hold(files.save))
 }
 
-/// Returns the reason, if any, to give up a lookup after the backend starts in `tried`. Repeated start
-/// failures count only for the current template `version`, which may work even if a trial version failed.
+/// Returns the reason, if any, to give up a lookup that has waited for the backends in `tried`. Repeated
+/// failures to start count only for the current template `version`, which may work even if a trial failed.
 fn gives_up(tried: &[BackendRecord], version: u64) -> Option<NoRoute> {
     let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
     // The proxy treats `Exited` like a refused connection, and retries requests that are safe to retry.

@@ -166,7 +166,6 @@ impl ProxySession {
         Ok(backend.filter(|backend| self.proxy.serves(&backend.cluster)))
     }
 
-    /// Returns true if the backend is known to belong to another cluster than the proxy.
     fn is_foreign(&self, backend: &str) -> Result<bool, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
         Ok(backend.is_some_and(|backend| !self.proxy.serves(&backend.cluster)))

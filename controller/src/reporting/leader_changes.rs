@@ -60,7 +60,6 @@ impl SeenLeaders {
         })))
     }
 
-    /// Records changes of leader until the store closes.
     pub async fn watch(self, store: Store) {
         let mut leader = store.leader();
         loop {

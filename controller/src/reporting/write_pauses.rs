@@ -42,8 +42,9 @@ impl WriteHistory {
             if applied.cluster_time_ms == before.cluster_time_ms {
                 return;
             }
-            // Measure the pause as real time minus the advance of cluster time, which stands still without a
-            // leader. Cluster time jumps after a pause under the same leader, so leave out those gaps.
+            // The pause is the elapsed real time minus the time in which the cluster served. Cluster time
+            // measures the latter, as it stands still without a leader. But it jumps after a pause under an
+            // unchanged leader, so subtract those jumps (`gaps_ms`).
             let advanced_ms = applied.cluster_time_ms.saturating_sub(before.cluster_time_ms);
             let served_ms = advanced_ms.saturating_sub(applied.gaps_ms.saturating_sub(before.gaps_ms));
             let elapsed_ms = u64::try_from((now - self.written_at).as_millis()).unwrap_or(u64::MAX);
@@ -98,7 +99,8 @@ impl SeenWrites {
     /// Returns the pauses seen here plus the `recorded` outages that this controller missed, newest first.
     pub fn pauses(&self, recorded: &[Outage]) -> Vec<WritePause> {
         let seen = &self.0.lock().pauses;
-        // Match pauses by wall clock too, since the leader may record an outage's end after the first write.
+        // A recorded outage is new unless it matches a pause seen here, by cluster time or by wall clock.
+        // Cluster time alone is not enough: the leader may record the outage's end after writes resume.
         let is_new = |outage: &&Outage| {
             !seen.iter().any(|(times, WritePause { ended_at, length_ms })| {
                 let overlaps = outage.from_wall_ms < *ended_at

@@ -83,7 +83,8 @@ fn check_fields<'a>(
     prefix: &str,
 ) -> Result<(), Failure> {
     let unknown = Layout::of(executable).objects.iter().flat_map(|(pointer, known)| {
-        // Accept `SpawnConfig`'s per-backend fields if unset, so that a serialised one is a valid template.
+        // Accept the `SpawnConfig` fields that templates exclude, provided that they are unset. A serialised
+        // `SpawnConfig` is then a valid template.
         let is_known = move |name: &String, value: &Value| {
             known.contains(name)
                 || pointer.is_empty()

@@ -73,7 +73,6 @@ impl Tls {
 }
 
 impl TlsFlags {
-    /// Checks that the flags fit together, and reads the files.
     pub fn settle(self) -> Result<Tls, FieldError> {
         let unusable =
             |field| move |error: TlsError| FieldError::new(field, format!("is not usable: {error}"));

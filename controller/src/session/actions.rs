@@ -54,7 +54,7 @@ impl Actions {
         let due = self.tracker.fresh(Instant::now(), room, |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        // Check if a newer session replaced this one. Skip that if actions are due: only the newest gets any.
+        // End this session if a newer one replaced it. Only the newest session can have due actions.
         if due.is_empty() && local.view.drone(drone.id)?.is_none_or(|it| it.session.id != drone.session) {
             return Err(End::replaced());
         }
@@ -130,7 +130,8 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             }
             PendingAction::Terminate { .. } => (Lane::FIRST, None),
         };
-        // If the outbox is full, skip the action until it is resent, so that it does not delay smaller ones.
+        // If the outbox has no room for messages of this size, skip the action so that it does not delay
+        // smaller ones. A later resend delivers it.
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
@@ -292,7 +293,7 @@ pub fn message(
                 proxy_secret,
                 visitor_origins,
                 provenance,
-                // A backend never gets an idle limit later, so without one its activity need not be reported.
+                // Spare the drone reporting activity if the backend has no idle limit: it never gets one.
                 no_idle_limit: incarnation.is_some() && due.backend.limits.max_idle_seconds.is_none(),
                 ..launch.options().clone()
             };

@@ -129,8 +129,8 @@ impl Claimant {
         self.stored_at(&point)
     }
 
-    /// Returns `alarm` for a read or wait, and marks it as read, which allows the backend to change it. Never
-    /// use this to reply to a change: a retry of that change could then end an alarm that nobody has read.
+    /// Returns `alarm` in reply to a backend's read or wait, and marks it as read, which lets the backend
+    /// change it. Do not call this for a change request, whose retry could then end an unread alarm.
     async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
         let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
         if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {

@@ -24,9 +24,10 @@ pub struct Drone {
     pub is_admin: bool,
     /// The cluster's default lease durations, which never change. A key may have its own.
     pub lease: LeaseConfig,
-    /// The maximum ttl, read no later than the drone was told it. If it rises, the drone must register again.
+    /// The cluster's maximum ttl at registration, no higher than the value sent to the drone. If the maximum
+    /// rises above this, the drone must register again.
     pub ceiling_ms: u64,
-    /// The format level, read no later than the registration. If it rises, the drone must register again.
+    /// The cluster's format level just before registration. If it rises, the drone must register again.
     pub format_level: u32,
     /// Whether a renewal response may be split into several messages: true for drones with per-key leases.
     pub takes_parts: bool,

@@ -76,7 +76,7 @@ impl Notices {
         !self.is_in_flight && (self.is_stopping || !self.activities.is_empty())
     }
 
-    /// Takes the drone's next notice, unless one is in flight. A stale `view` only wastes a log entry.
+    /// Takes the drone's next notice, unless one is in flight. A stale `view` at worst wastes a proposal.
     fn take<R: ReadState>(
         &mut self,
         drone_id: DroneId,

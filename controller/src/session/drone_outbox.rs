@@ -59,7 +59,6 @@ impl DroneOutbox {
         self.queue.pong(payload, Instant::now());
     }
 
-    /// Sends as many queued messages as the flow-control window allows.
     pub fn flush(&mut self) -> Result<(), End> {
         let now = Instant::now();
         while let Some(frame) = self.queue.next(now) {

@@ -242,7 +242,6 @@ impl Session {
         }
     }
 
-    /// Handles `first`, and any further frames that have already arrived.
     fn frames(
         &mut self,
         first: Option<Result<Message, axum::Error>>,
@@ -347,7 +346,7 @@ impl Session {
             let limits = |drone: &Drone| (drone.outbox.is_busy(), drone.outbox.is_congested());
             let before = limits(&self.drone);
             self.drone.outbox.flush()?;
-            // Repeat if the flush freed room, since nothing else may wake the session for blocked work.
+            // Loop again if the flush freed room in the outbox, as nothing else may restart blocked work.
             if limits(&self.drone) == before {
                 return Ok(());
             }

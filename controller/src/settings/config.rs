@@ -337,7 +337,6 @@ fn is_loopback(address: SocketAddr) -> bool {
 }
 
 impl Flags {
-    /// Reads the flags from the command line, the environment, and the settings file.
     pub fn read(
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
@@ -347,7 +346,8 @@ impl Flags {
 
     /// Derives defaults from other flags, and checks that the flags are consistent.
     pub fn settle(self) -> Result<Settings, FieldError> {
-        // Check addresses only on first start, so that a member of a one-machine cluster can restart.
+        // Refuse loopback host names and wildcard advertised addresses only on the first start, so that an
+        // existing one-machine cluster that uses them can still restart.
         if !has_log(&self.data_dir) {
             let mut listeners = [&self.listen, &self.peer_listen].into_iter().chain(&self.pub_listen);
             listeners.try_for_each(ListenFlag::check_name)?;
@@ -395,7 +395,7 @@ impl Flags {
         };
         let advertise_peer = match self.advertise_peer {
             Some(address) => address,
-            // The peer address must be reachable only with `--join`, which sends it to the cluster.
+            // A wildcard `--peer-listen` is an error only with `--join`, which sends it to the cluster.
             None if self.join.is_empty() || says_where(peer_listen) => peer_listen.to_string(),
             None => return Err(missing("advertise-peer", "peer-listen", peer_listen)),
         };

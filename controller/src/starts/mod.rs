@@ -248,7 +248,8 @@ pub fn due_starts<R: ReadState>(
         for key in turns.mix(view, (!is_all).then_some(range), front, limit, rng)? {
             let mut placed = placer.place(&key, &template, &record, rng)?;
             if placed.shortage.is_some() && view.trial(&template)?.is_none() {
-                // Propose the start although it will fail, so that the key is deferred to a new version.
+                // This version may not use the key's files. Propose the start anyway: the state machine then
+                // makes the key wait for the template's next version.
                 if matches!(placed.shortage, Some(Shortage::FilesNotAsked | Shortage::ForeignFiles)) {
                     starts.push(placed);
                     continue;

@@ -52,7 +52,8 @@ impl Mobility {
     }
 }
 
-/// Returns `need` as it will be once the key's files are saved, or `None` if changing drones is risky.
+/// Returns the placement requirements `need` as they will be once the key's files are saved. Returns `None`
+/// if the key has no files, or if moving it to another drone is risky.
 fn need_once_saved(need: &Need) -> Option<Need> {
     let mut need = need.clone();
     let files = need.files.as_mut()?;

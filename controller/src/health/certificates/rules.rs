@@ -121,7 +121,8 @@ impl CertificateFacts {
         })
     }
 
-    /// Returns true for an unused name of a former domain. Nobody can remove it, so its faults are ignored.
+    /// Returns true if `name` is under a former domain of the cluster, and no host name needs its
+    /// certificate. The certificate's faults are then ignored, since an operator cannot remove it.
     fn is_abandoned(&self, name: &str) -> bool {
         self.former_names.iter().any(|former| former == name)
             && !self.hosts.iter().any(|host| covering_wildcard(host) == name)
@@ -173,7 +174,7 @@ impl CertificateFacts {
         (!unfed.is_empty() && !self.stored.is_empty()).then_some(note)
     }
 
-    /// Notes proxies that serve their `--tls-cert` in place of an ACME certificate, which no listing shows.
+    /// Notes proxies that serve their `--tls-cert` instead of an ACME certificate. Listings do not show this.
     fn overridden(&self) -> Option<Finding> {
         let has =
             |name: &str, source| self.stored_for(name).any(|it| it.source == source && self.is_usable(it));

@@ -164,8 +164,8 @@ fn on_drone(backend: &BackendRecord, cause: &str) -> String {
     format!("on {}: {}", backend.drone.name, printable(cause))
 }
 
-/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Failed
-/// connections to an ended backend are ignored, since its successor's requests would never clear them.
+/// Returns why a backend failed requests, or `None` for a deploy, idle stop, failover or clean exit. Ignores
+/// failed connections to an ended backend, since requests to the key's next backend never clear that report.
 fn why_not_served(failure: &DeliveryFailure, backend: &BackendRecord) -> Option<String> {
     if failure.step == DeliveryStep::Response && backend.has_failed() {
         return Some(on_drone(backend, &backend.cause_of_end()));

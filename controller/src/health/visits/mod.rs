@@ -67,7 +67,8 @@ async fn read_evidence(app: &App) -> Option<VisitEvidence> {
     read_state(move || VisitEvidence::read(&point.view, point.now_ms, &reports)).await.ok()
 }
 
-/// Keeps testing suspect proxy-to-drone paths. Reports one after two failures, as a drone may be restarting.
+/// Keeps testing suspect proxy-to-drone paths. Reports a path as blocked only after two failed tests in a
+/// row, since one failure may just be a drone's restart.
 async fn follow_paths(app: &App, latest: watch::Receiver<BTreeSet<SuspectPath>>) {
     let mut failed_before = BTreeSet::<SuspectPath>::new();
     loop {

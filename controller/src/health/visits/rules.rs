@@ -19,7 +19,8 @@ pub fn judge(members: &[FailedVisits]) -> Health {
     let mut keys: Vec<&FailingKey> = members.iter().flat_map(|member| &member.keys).collect();
     keys.sort();
     keys.dedup_by(|one, other| one.namespace == other.namespace && one.name == other.name);
-    // A key that is served through several controllers counts several times, which errs towards `healthy`.
+    // Count the served keys per template. A key served through several controllers counts once for each,
+    // which can only make the cluster look healthier.
     let mut served = BTreeMap::<&str, usize>::new();
     for (template, visits) in members.iter().flat_map(|member| &member.templates) {
         let sum = served.entry(template).or_default();

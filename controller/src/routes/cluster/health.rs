@@ -100,7 +100,8 @@ async fn view_of(app: &App, member: u64, headers: &HeaderMap) -> Option<ClusterI
     serde_json::from_slice::<ClusterInfo>(&body).ok().filter(|view| view.answered_by == Some(member))
 }
 
-/// Judges the members. Passes `point` back unless writes fail, which would make all drones look silent.
+/// Judges the members' health. Also returns `point` for judging the drones, or `None` while writes fail,
+/// since heartbeats are then not recorded and all drones would look silent.
 fn judge_members(
     app: &App,
     own: ClusterInfo,

@@ -36,7 +36,6 @@ use members::{ORDER_DEADLINE, explained};
 use std::time::{Duration, Instant};
 use utoipa::openapi::Type;
 
-/// Timeout of a request forwarded to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for a majority to confirm the leader. The hand-over gets the rest of [`ORDER_DEADLINE`].
@@ -217,7 +216,6 @@ async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<Dr
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
-/// Raises the format level, if every member supports the new one.
 async fn raise_format_level(
     State(app): State<App>,
     query: QueryArgs,

@@ -60,7 +60,7 @@ async fn reach(State(app): State<App>) -> Json<Reach> {
             None => unasked.push(member.id),
         }
     }
-    // Drop the dead session of a program that has just moved to another controller.
+    // A drone or proxy that just moved to another controller is listed twice. Drop its dead session.
     let identity = |program: &ProgramReach| (program.kind, program.cluster.clone(), program.name.clone());
     programs.sort_by_cached_key(|program| (identity(program), program.verdict == ReachVerdict::Unknown));
     programs.dedup_by(|later, first| {

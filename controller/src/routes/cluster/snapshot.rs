@@ -46,7 +46,6 @@ async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> R
     Ok((headers, Body::from_stream(chunks)).into_response())
 }
 
-/// Streams `chunks` until `end` resolves.
 fn until<T: Send>(
     mut chunks: mpsc::Receiver<T>,
     end: impl Future<Output = ()> + Send,

@@ -244,7 +244,6 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
     Ok(Json(page.await?))
 }
 
-/// Fails with `NotFound` if `cluster` or `drone` is not a valid name.
 fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
     if check_cluster("cluster", cluster).is_ok() && check_drone_name("drone", drone).is_ok() {
         return Ok(());

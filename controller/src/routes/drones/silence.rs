@@ -16,7 +16,8 @@ use std::time::Duration;
 const POLL: Duration = Duration::from_millis(200);
 /// A heartbeat recorded this soon after a request to declare its drone lost may predate the request.
 const IN_FLIGHT_MS: u64 = 500;
-/// Longest wait for a drone to fall silent. Fits a client's timeout, but Plane's drones take longer.
+/// Longest wait for a drone to miss its heartbeats, chosen to fit within a client's timeout. A dead Plane
+/// drone takes longer than this to count as silent.
 const WAIT_MS_MAX: u64 = 5_000;
 
 #[derive(Debug, PartialEq, Eq)]

@@ -193,7 +193,7 @@ pub(super) async fn save_now(app: &App, key: KeyConfig) -> Result<(FilesInfo, bo
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
         Ok(Some(Ok(_))) => {
             let after = info(&app.read_back().await?, key)?;
-            // Confirm that a stopped key is now `Saved`, since a new start can cancel its final save.
+            // A stopped key must be `Saved` by now. It may not be, if a new start cancelled its final save.
             let is_complete = before.state == FilesState::Running || after.state == FilesState::Saved;
             Ok((after, is_complete))
         }
@@ -255,7 +255,7 @@ async fn replace_by_drone(
 }
 
 pub async fn delete_files(app: &App, key: KeyConfig) -> Result<(), Failure> {
-    // Finish any final save first. After the deletion, it would upload all files and then be refused.
+    // Finish any final save first. Otherwise it would upload all files after the deletion, and be refused.
     let _ = save_now(app, key.clone()).await;
     let (store, drones) = find_store(app, Some(&key), None).await?;
     let epoch = owned_epoch(&store)?;

@@ -212,7 +212,6 @@ pub fn namespace_in_query(caller: &Caller, query: &QueryArgs) -> Result<Option<S
     Ok(Some(namespace.to_owned()))
 }
 
-/// Parses the query's `prefix` and its [namespace](namespace_in_query).
 pub fn filter_in_query(caller: &Caller, query: &QueryArgs) -> Result<KeyFilter, Failure> {
     let namespace = namespace_in_query(caller, query)?;
     let prefix = query.text("prefix")?.unwrap_or_default();
@@ -230,7 +229,6 @@ pub fn key_in_body(write: &Write) -> Result<KeyConfig, Failure> {
     key_of(KeyName { namespace: &namespace, name: &name })
 }
 
-/// Parses the key in the query, and checks that the caller may use its namespace.
 pub fn named_key(caller: &Caller, query: &QueryArgs) -> Result<KeyConfig, Failure> {
     let key = key_in_query(query)?;
     caller.check_namespace(&key.namespace)?;
@@ -345,7 +343,7 @@ async fn status(
         rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
         let holder = held.as_ref().and_then(|held| held.backend_id());
         let is_shown = sees_all || rows.iter().any(|(id, _)| Some(id.as_str()) == holder);
-        // Describe a hidden key as the empty key, so that it looks as if it was never used.
+        // If the caller may not see the key, describe the empty key instead, which looks like an unused one.
         let described = if is_shown { key.clone() } else { KeyConfig::default() };
         let pinned = view.pin_of(&described)?.filter(|(template, _)| caller.may_use(Some(template)));
         Ok(KeyStatus {

@@ -166,8 +166,9 @@ impl Attempt {
             &mut self.proposal.command
         {
             *attempt = rand::random();
-            // Also replace the claim id if it was random. A reused id could renew the old attempt's lock,
-            // which only a withdrawal by claim id could then free, and the caller does not know that id.
+            // Also replace the claim id if this controller generated it. With the same id, the new attempt
+            // could renew the old attempt's lock. Only a withdrawal by claim id could then free that lock,
+            // and the caller does not know the id.
             if self.has_random_claim {
                 *claim = rand::random();
             }

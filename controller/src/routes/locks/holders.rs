@@ -65,7 +65,7 @@ async fn holders(
     Ok(Json(LockHolders { ended: ended.await?, waiters }))
 }
 
-/// Sums the key's waiters over all responding members: a follower cut off from the leader queues its own.
+/// Sums the key's waiters over all responding members, since a follower without a leader has its own queue.
 async fn count_waiters(app: &App, key: &KeyConfig) -> u64 {
     let request = CountWaiters { waiters_of: (key.namespace.clone(), key.name.clone()) };
     let message = serde_json::to_vec(&request).unwrap_or_default();

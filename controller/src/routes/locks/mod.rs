@@ -206,7 +206,7 @@ fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, 
 
 /// Returns true if a request should try to acquire the lock once before it queues behind other waiters.
 fn is_worth_a_try(app: &App, key: &KeyConfig, may_queue: bool) -> bool {
-    // Always try on a follower if the call cannot queue, since the follower may not know of a release yet.
+    // A follower may not know of a release yet, so there a request that cannot queue always tries.
     let is_unsure = !may_queue && app.leader_id() != Some(app.store.id());
     is_unsure || (app.turns.count(key.as_name()) == 0 && !looks_held(app, key))
 }
@@ -315,7 +315,6 @@ async fn release(
     release_now(&app, &caller, write).await.map(Json)
 }
 
-/// Releases a lock, and reports whether the token held it.
 pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<ReleaseResult, Failure> {
     let ReleaseLock { name, namespace, token, lost } = write.json()?;
     let held = held(caller, HeldLock { name, namespace, token })?;
@@ -329,7 +328,6 @@ pub async fn release_now(app: &App, caller: &Caller, write: Write) -> Result<Rel
     Ok(released)
 }
 
-/// Withdraws a lock request by its claim id, and reports whether it held the key.
 async fn withdraw(
     State(app): State<App>,
     caller: Caller,

@@ -72,7 +72,7 @@ pub async fn wait_here(
                 ticket.first().await;
             }
         };
-        // Skip the queue if another attempt of this request holds the key, to avoid a deadlock.
+        // Stop queueing if a retry of this same request got the key, or the request would wait for itself.
         let held_already = async {
             while !has_acquired(app, &key, &proposal) {
                 sleep(POLL_EVERY).await;

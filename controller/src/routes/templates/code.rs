@@ -93,7 +93,6 @@ impl WantedCode {
     }
 }
 
-/// Returns a warning if the template refers to its code directory but has no code.
 pub(super) fn missing_code(template: &Template) -> Option<String> {
     let mention = [CODE_DIR, "HOLDFAST_CODE_DIR"].into_iter().find(|it| template.source_json.contains(it))?;
     let warning = format!("the template uses {mention}, but has no code; upload it with `--code DIR`");
@@ -126,7 +125,7 @@ async fn begin(
     view.files_store(store)?.ok_or_else(|| unavailable(&unclaimed_message(store)))?;
     let epoch = view.owned_files_store(store)?.ok_or_else(|| unavailable(&not_owned(store)))?.epoch;
     let (record, token) = code::propose(&app, &name, (store, epoch), CodeAction::Begin).await?;
-    // Reuse the last upload only if it is pinned and from this store epoch, or it may have been deleted.
+    // Reuse the last upload only if it is pinned and of the store's current epoch. Otherwise it may be gone.
     let is_pinned = record.head_id().is_some_and(|head| record.checkpoints.ids().contains(&head));
     Ok(Json(CodeUpload {
         id: SaveId::next(Generation { epoch, token }, None, WallTime::now().wall_ms()),

@@ -253,7 +253,6 @@ impl Draft {
         warnings
     }
 
-    /// Returns a warning if none of the template's drones can fetch its code.
     fn lacks_code_store(&self) -> Option<&'static str> {
         let store = self.code_store.as_deref()?;
         let can_fetch = self.drones.iter().any(|drone| drone.can_fetch_code(Some(store)));

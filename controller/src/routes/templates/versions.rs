@@ -200,7 +200,8 @@ fn proven_contents(versions: &[(u64, TemplateVersion)]) -> Vec<Value> {
     proven.map(|(_, stored)| content(&stored.template)).collect()
 }
 
-/// Returns the rollback target: the newest released version unlike `current` and any newer rolled-back one.
+/// Returns the version to roll back to: the newest released one whose content differs from that of `current`,
+/// and from that of every newer version that was rolled back.
 fn previous(versions: &[(u64, TemplateVersion)], current: u64) -> Option<u64> {
     let (_, current) = versions.iter().find(|(number, _)| *number == current)?;
     let mut left = vec![content(&current.template)];
@@ -246,7 +247,7 @@ async fn roll_back(
         }
         Err(refusal) => return Err(refusal.into()),
     };
-    // Read back the version that the rollback stored. On a retry, `to` may name a different one.
+    // Read the version that the rollback stored. A retried request may have computed another target, `to`.
     let versions = app.read(Consistency::Linearizable).await?.view.template_versions(&name)?;
     let (_, TemplateVersion { template, .. }) =
         versions.iter().find(|(number, _)| *number == version).ok_or(Refusal::NoSuchVersion(version))?;
