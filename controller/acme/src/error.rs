@@ -64,7 +64,7 @@ impl From<Error> for AcmeError {
                 match kind_of(&problem) {
                     "accountDoesNotExist" => Self::AccountGone(reason),
                     "unauthorized" => Self::Unauthorized(reason),
-                    // `orderNotReady` and `conflict` mean that another controller's request won a race.
+                    // Retry later. `orderNotReady` and `conflict` mean that two controllers raced.
                     "badNonce" | "rateLimited" | "orderNotReady" | "conflict" => {
                         Self::Deferred { reason, retry_after: None }
                     }

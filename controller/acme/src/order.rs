@@ -87,7 +87,7 @@ impl CaOrder {
 
     async fn advance(&mut self, key: &SecretText) -> Result<String, AcmeError> {
         if self.order.state().status == OrderStatus::Pending {
-            // Ignore an error if the order has moved on, as after an earlier attempt's validation.
+            // Ignore the error if the order has left `Pending`: an earlier attempt may have validated it.
             if let Err(error) = self.request_validation().await
                 && self.order.refresh().await?.status == OrderStatus::Pending
             {
@@ -135,7 +135,7 @@ impl CaOrder {
 
 fn signing_request(name: &str, key: &SecretText) -> Result<Vec<u8>, rcgen::Error> {
     let mut params = CertificateParams::new([name.to_owned()])?;
-    // Leave the subject empty: the default is not a host name, and ours may be too long for a common name.
+    // Clear rcgen's placeholder subject. `name` cannot replace it, as a common name has at most 64 bytes.
     params.distinguished_name = DistinguishedName::new();
     Ok(params.serialize_request(&KeyPair::from_pem(key.expose())?)?.der().to_vec())
 }

@@ -46,7 +46,7 @@ impl RenewalPlan {
     pub fn first(validity_ms: Range<u64>, advice: &RenewalAdvice, now_ms: u64) -> Self {
         let third_left_ms = with_fraction_left(&validity_ms, 3);
         let plan = Self::revised(validity_ms.clone(), third_left_ms, advice, now_ms);
-        // Never renew a new certificate at once, or bad advice could use up the weekly limit of five orders.
+        // Delay a renewal that is due at once: a loop of renewals would use up the CA's five orders a week.
         if plan.renew_at_ms <= now_ms {
             let half_left_ms = validity_ms.end.checked_sub(now_ms).map_or(HOUR_MS, |left_ms| left_ms / 2);
             let at_ms = now_ms + half_left_ms.min(HOUR_MS);

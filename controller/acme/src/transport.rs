@@ -55,7 +55,7 @@ impl CaTransport {
             };
             return Err(AcmeError::Deferred { reason, retry_after });
         }
-        // Treat a plain 404 as permanent, or a forgotten order would be resumed forever.
+        // Treat a 404 without a JSON body as final, or an order that the CA forgot would be retried forever.
         if parts.status == StatusCode::NOT_FOUND && head.method == Method::POST && !body.starts_with(b"{") {
             return Err(AcmeError::Refused(format!("the CA does not know {}", head.uri)));
         }

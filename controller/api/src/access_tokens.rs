@@ -54,7 +54,7 @@ impl CreateAccessToken {
         AccessGrant { role: self.role, drone: self.drone.clone(), namespace: self.namespace.clone() }
     }
 
-    /// Validates every field except `templates`. The controller checks that one, as it needs `--auth tokens`.
+    /// Validates every field except `templates`, whose validity depends on the controller's `--auth` mode.
     pub fn check(&self) -> Result<(), FieldError> {
         if self.name.is_empty() {
             return Err(FieldError::new("name", "must not be empty"));

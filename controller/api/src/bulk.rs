@@ -110,7 +110,7 @@ impl Bulk for MessageFromDrone {
     }
 }
 
-/// The result of a job that one controller has relayed to another.
+/// Makes the result of a job that is relayed between controllers carry the payload of its `Ok` value.
 impl<T: Bulk, E> Bulk for Option<Result<T, E>> {
     fn payload(&mut self) -> Option<&mut Vec<u8>> {
         self.as_mut()?.as_mut().ok()?.payload()

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 pub struct CertificateUpdate {
     /// Replaces the proxy's ACME challenges. `None` while the cluster orders no certificates.
     pub acme: Option<AcmeChallenges>,
-    /// Whether this update begins a full list of all names, which invalidates the proxy's cursor. Once an
-    /// update has a `cursor` again, the list is complete, and the proxy drops every name not in it.
+    /// Whether the controller starts over, and sends all certificates in this and the next updates. The proxy
+    /// discards its cursor. At the next update with a `cursor`, it drops every name that was not sent again.
     pub restarts: bool,
     /// The changed names. Each entry replaces the proxy's certificates for that name.
     pub names: Vec<NamedCertificates>,

@@ -115,7 +115,7 @@ pub struct ObjectPiece {
 /// The result of a [`CodeJob`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum CodeReply {
-    /// The drone has the requested code, or has accepted the uploaded piece. The last piece makes it durable.
+    /// The drone has the requested code, or has accepted the piece. The last piece makes the object durable.
     Done {},
     /// The download is still in progress after [`FETCH_WAIT`].
     Fetching {

@@ -1,8 +1,8 @@
-//! The settings whose default in a request differs from what their absence means in stored data.
+//! Template settings whose default changed after release 0.7: `files.save`, `files.home`, `probe_as_visitor`.
 //!
-//! A request defaults to the safe value, but in a template stored by 0.7 an absent setting means the unsafe
-//! value. Controllers therefore store and show these settings explicitly, so a template behaves the same
-//! after it is read back and stored again.
+//! If a request omits one, it gets the new, safe default. If a template stored by 0.7 omits one, it keeps the
+//! old, unsafe default. Controllers therefore store and show these settings explicitly, so that a template
+//! behaves the same after it is read back and stored again.
 
 use crate::http::{RunOptions, SpawnConfig};
 use holdfast_types::files::CACHE_PATTERN;
@@ -30,7 +30,7 @@ pub fn choose_home(config: &mut SpawnConfig) {
     }
 }
 
-/// Returns the settings that `template` omits although they affect its behaviour.
+/// Returns the names of the settings with a changed default that apply to `template` but are not set in it.
 pub fn unset(template: &Value) -> Vec<&'static str> {
     let has_http_probes =
         !matches!(template["ready"].as_str(), Some("tcp" | "none")) || !template["live"].is_null();

@@ -32,7 +32,7 @@ pub const EARLIER_STATES_MAX: usize = 3;
 pub const CONTAINER_PORT: u16 = 8080;
 /// The drone label that identifies the storage behind `--mount-base`. It is equal on drones that share it.
 pub const MOUNT_BASE_LABEL: &str = "holdfast.mount-base";
-/// Starts the value of [`MOUNT_BASE_LABEL`], before an error text, if a drone cannot identify its storage.
+/// The prefix of a [`MOUNT_BASE_LABEL`] value that holds an error: the drone cannot identify its storage.
 pub const MOUNT_BASE_UNKNOWN: &str = "unknown: ";
 
 /// The version of a program, as sent in its handshake.
@@ -62,8 +62,8 @@ pub struct DroneHandshake {
     /// Extension: a random id for this run of the drone's process. Plane's own drones send none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Extension: a random id of the data directory, valid on one machine only. A handshake must give both
-    /// `incarnation` and `data_id`, or neither.
+    /// Extension: a random id of the drone's data directory. A copy on another machine gets a different id.
+    /// A handshake must give both `incarnation` and `data_id`, or neither.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_id: Option<String>,
     /// Extension: the drone's labels and capacity.
@@ -120,7 +120,8 @@ pub struct ControllerHandshake {
     /// Extension: the controller supports [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
-    /// Extension: the controller supports [`crate::files_socket`]. A drone says so in `condition.files`.
+    /// Extension: the controller supports the messages in [`crate::files_socket`]. A drone announces its own
+    /// support in `condition.files`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
     /// Extension: the controller supports [`FilesQuery::Commit`].
@@ -459,8 +460,8 @@ pub struct ActionMessage {
     /// a connection since, it acknowledges the action without executing it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_as_of: Option<i64>,
-    /// Extension: the fencing token of a backend to terminate for which no state was ever reported. A drone
-    /// that has no record of the backend reports it as terminated, which frees its key.
+    /// Extension: the backend's fencing token, set when terminating a backend that never reported a state. If
+    /// the drone has no record of the backend, it reports it as terminated with this token, freeing the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_token: Option<u64>,
 }

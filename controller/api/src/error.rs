@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The error `code` for a key whose files are unavailable. It is not a variant, since adding one to
-/// [`ApiErrorKind`] would break callers. The Rust client reports [`ApiErrorKind::NoDroneAvailable`] instead.
+/// The error `code` for a key whose files are unavailable. The Rust client reports it as
+/// [`ApiErrorKind::NoDroneAvailable`], because a new variant of that public enum would break callers.
 pub const FILES_UNAVAILABLE: &str = "FilesUnavailable";
 
 /// The machine-readable reason why a request was rejected: `code` in JSON.

@@ -241,8 +241,8 @@ pub struct ExecQuery {
 pub struct ExecCaller {
     /// The digest under which the replicated state stores the token.
     pub digest: String,
-    /// A log index at which the token existed. A replica that has applied it and lacks the token knows that
-    /// the token was revoked.
+    /// A log index at which the token was known to exist. If a replica has applied this index and does not
+    /// find the token, the token was revoked; the replica is not just lagging.
     pub known_at_index: u64,
 }
 

@@ -29,7 +29,7 @@ pub fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesCon
                 Err(D::Error::custom(format!("files has no field {name:?}, only {CONFIG_FIELDS:?}")))
             }
             None => {
-                // Fill in the defaults for requests. The serde defaults of `FilesConfig` are for old records.
+                // Insert a request's defaults, since serde would apply the older defaults of stored records.
                 fields.entry("save").or_insert(json!(SaveMode::default()));
                 fields.entry("home").or_insert(Value::Null);
                 FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom)
@@ -188,7 +188,8 @@ pub struct FilesRequest {
     /// For `restore`, in place of `save`: the newest kept save that was made by this time, in RFC 3339.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<String>,
-    /// For `restore` and `import`: first terminate the key's backend, and hold off new ones until it saves.
+    /// For `restore` and `import`: first terminate the key's backend, and wait until its files are saved.
+    /// No new backend starts meanwhile.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restart: bool,
     /// For `save`, by an administrator: assigns the files to this template. With `""`, whichever template

@@ -14,8 +14,8 @@ pub struct BackupReport {
     /// With `succeeded`: how long the target keeps older backups, in milliseconds. Absent if it keeps none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_ms: Option<u64>,
-    /// With `succeeded`: the run's age in milliseconds, if it did not just finish. A restore reports the last
-    /// run that it finds.
+    /// With `succeeded`: how many milliseconds ago the backup finished; absent if it just did. A restore uses
+    /// this to report the newest backup that it finds in the target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age_ms: Option<u64>,
     /// With `failed`: the cause, in human-readable form. The first 512 bytes are kept.

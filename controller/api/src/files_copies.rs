@@ -90,7 +90,8 @@ pub struct KeyHeads {
 pub struct TakeOverPlan {
     /// The number of keys that have a save in the store, or that the cluster records as having files.
     pub keys: u64,
-    /// Whether so few of the previous cluster's copies of the store remain that saves may be lost unnoticed.
+    /// Whether too few of the previous cluster's copies of the store remain to be sure that they have every
+    /// save. Keys may then lose saves without being listed in `rollbacks`.
     pub too_few_copies: bool,
     /// The number of keys that are known to roll back to an earlier save.
     pub rollback_count: u64,

@@ -44,7 +44,7 @@ pub enum FilesQuery {
     /// Writes a save to the built-in store and commits it. The controller must have announced `small_saves`.
     /// After [`Verdict::Wait`] the drone must upload the save itself and commit it with [`Self::Change`].
     Commit(Box<SmallSave>),
-    /// Asks for some keys with unsaved or damaged files on this drone, whose backends no longer hold them.
+    /// Lists some keys whose backends have ended, and whose files on this drone are unsaved or damaged.
     Unsaved {},
     /// Asks for some of the store's keys whose old saves are due for garbage collection.
     Collections {},
@@ -53,7 +53,7 @@ pub enum FilesQuery {
         /// The store's epoch, which counts the clusters that have owned it.
         epoch: u64,
     },
-    /// Reports that the drone has told the controllers of all unsaved files that it wrote before `epoch`.
+    /// Confirms after a take-over that the drone has reported all its unsaved files from before `epoch`.
     Listed {
         /// The store's current epoch.
         epoch: u64,
@@ -72,8 +72,8 @@ pub struct SmallSave {
     /// The save's manifest, at most [`SMALL_SAVE_BYTES_MAX`].
     #[serde(with = "base64")]
     pub manifest: Vec<u8>,
-    /// The ids of this session's [`FilesJob::Save`] jobs that arrived before the files were read. If the
-    /// verdict is [`Verdict::Done`], they have succeeded, and the drone does not respond to them.
+    /// The ids of the [`FilesJob::Save`] jobs that this save fulfils: those of this session that arrived
+    /// before the files were read. [`Verdict::Done`] completes them, and the drone sends no other response.
     pub jobs: Vec<u64>,
 }
 
@@ -90,8 +90,8 @@ pub struct FilesReply {
     pub is_owner: bool,
     /// Whether the controllers are waiting for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
-    /// Whether the wait for all drones' [`FilesQuery::Listed`] is over, because they sent it or time ran out.
-    /// Until then, a key's previous drone may still have newer files than the store.
+    /// Whether all drones have reported their unsaved files after a take-over of the store, or the wait for
+    /// them has timed out. Until then, a key's previous drone may have newer files than the store.
     pub is_settled: bool,
     /// The cluster's wall-clock time, in milliseconds since 1970.
     pub wall_ms: u64,
@@ -113,7 +113,7 @@ pub struct KeyFiles {
 /// A job that a controller delegates to a drone, since only drones have the store's credentials.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FilesJob {
-    /// Makes one attempt to save or remove the drone's copy of the key's files, as their record requires.
+    /// Makes the drone recheck its copy of a key's files: it saves unsaved changes, or removes a stale copy.
     Look {
         /// The key.
         key: KeyConfig,

@@ -95,7 +95,7 @@ pub struct ClusterState {
 /// A drone in Plane's format; ages in whole seconds.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
-    /// Whether the drone has a recent enough heartbeat to get backends, and is not opening a new store.
+    /// Whether the drone can get backends: it has a recent heartbeat, and is not still claiming a file store.
     pub ready: bool,
     /// Whether the drone accepts no new backends, because it is being drained or is shutting down.
     pub draining: bool,
@@ -172,7 +172,8 @@ pub struct LostRequest {
     /// request with this id is safe to retry, since it never affects a drone that was started later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Undoes the declaration, so that a Plane drone, which reports no `incarnation`, may use the name again.
+    /// Reverses an earlier declaration that the drone is lost, so that its name can be used again. Only a
+    /// Plane drone needs this, since it reports no `incarnation` that would show a restart.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
@@ -434,8 +435,8 @@ pub struct DroneInfo {
     /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
-    /// Why backends would not work on this drone. It then gets a backend only if no other drone can take it,
-    /// and none if its clock is wrong. A problem with its store affects only keys with files.
+    /// Why backends would fail on this drone. Such a drone gets a backend only if no other drone can take it,
+    /// and never if its clock is wrong. If the problem is with its file store, only keys with files avoid it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// Descriptions of the templates and programs that failed to start on this drone but worked elsewhere.

@@ -37,8 +37,8 @@ pub fn is_host_name(host: &str) -> bool {
         && !host.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
-/// Returns whether `host` is `cluster` or a subdomain of it, where `/TOKEN/` URLs work. Neither has a port.
-/// Names two or more levels below `localhost` are excluded, so that keys can use them without DNS.
+/// Returns whether `host` is the cluster's host name or a subdomain of it. Both are given without a port.
+/// Names like `a.b.localhost` do not belong to the cluster `localhost`, so keys can have them without DNS.
 pub fn belongs_to_cluster(host: &str, cluster: &str) -> bool {
     let Some(before) = host.strip_suffix(cluster) else { return false };
     before.is_empty()

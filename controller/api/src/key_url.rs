@@ -50,8 +50,8 @@ pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldErr
     ))
 }
 
-/// Returns whether `host` has the shape of a key URL's host, at a proxy of `cluster`. It ignores the known
-/// templates, so that the proxy refuses `/TOKEN/` URLs at every host that could be a key's.
+/// Returns whether `host` looks like a key URL's host: `LABEL.DOMAIN`, but not `cluster` or `LABEL.cluster`.
+/// Any domain matches, so that a proxy refuses connection-token URLs on every host that could be a key's.
 pub fn is_key_host(host: &str, cluster: &str) -> bool {
     let Some((label, domain)) = host.split_once('.') else { return false };
     is_label(label) && ![host_name(host), host_name(domain)].contains(&host_name(cluster))

@@ -28,8 +28,8 @@ pub const WAIT_SLICE_MS: u64 = 20_000;
 pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Maximum number of keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
-/// Maximum number of locks in one renewal request. The controller hashes them into 16 pages of 256 slots, and
-/// this limit keeps every page from filling up.
+/// Maximum number of locks in one renewal request. The controller stores a request's locks in a hash table of
+/// 16 pages with 256 slots each, and this limit is low enough that no page fills up.
 pub const ROUND_LOCKS_MAX: usize = 3000;
 /// Longest id of a set of locks that are renewed together, in bytes.
 pub const ROUND_ID_BYTES_MAX: usize = 128;

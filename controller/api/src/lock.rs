@@ -74,7 +74,8 @@ pub struct HeldLock {
     pub token: u64,
 }
 
-/// The HTTP status for renewing a lock whose holder was told to stop. Old clients see `RenewalPrevented`.
+/// The HTTP status of a renewal that is refused because the lock's holder was told to stop. The error's kind
+/// is `RenewalPrevented`, which old clients understand.
 pub const STOPPED_STATUS: u16 = 410;
 
 /// The response to POST `/ctrl/key/release` and `/ctrl/key/withdraw`.
@@ -126,8 +127,8 @@ pub struct EndedHolder {
     pub ended_at: u64,
     /// How the hold ended: `released`, `stopped`, `expired`, or `given_back` after a missed deadline.
     pub end: String,
-    /// How long the cluster was unavailable during the hold's last ttl, in milliseconds. Absent if the
-    /// responding controller does not know.
+    /// How long the cluster was unavailable during the last ttl before the key became free, in milliseconds.
+    /// Absent if the responding controller does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage_ms: Option<u64>,
     /// A human-readable description of how the hold ended, and the likely cause.

@@ -14,8 +14,8 @@ use utoipa::ToSchema;
 pub const API_PORT: u16 = 7101;
 /// Port for Raft replication on a controller's machine.
 pub const PEER_PORT: u16 = 7201;
-/// The domain of a cluster that was given none; no public name ends in `.internal`. All releases treat it as
-/// an ordinary domain, so `holdfast machines set-domain` can replace it without a restart.
+/// The default domain of a cluster. It cannot collide with a public name, since `.internal` is reserved. No
+/// release treats it specially, so `holdfast machines set-domain` can replace it without a restart.
 pub const PLACEHOLDER_DOMAIN: &str = "holdfast.internal";
 /// How long a join token can be valid, in milliseconds: up to a year.
 pub const JOIN_TOKEN_LIFETIME_MS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60 * 1000;
@@ -170,8 +170,8 @@ pub struct ReportReceipt {
     pub settings: SettingsVersion,
     /// When the next report is due, in milliseconds.
     pub next_in_ms: u64,
-    /// The longest ttl of a key, in milliseconds. A controller's machine records it, since a restore must
-    /// wait this long before it grants keys, even if the backup has a lower value.
+    /// The cluster's maximum ttl of a key, in milliseconds. A controller's machine records it for restores: a
+    /// restored cluster must wait this long before it grants keys, and its backup may have an older value.
     pub max_ttl_ms: u64,
 }
 

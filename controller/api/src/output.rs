@@ -87,7 +87,8 @@ pub struct KeyOutput {
     /// Milliseconds since the backend terminated. Absent while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ago_ms: Option<u64>,
-    /// The id of the archiving drone, for GET `/ctrl/key/output`. If absent, read `/ctrl/b/{backend}/logs`.
+    /// The id of the drone that has archived the output; pass it to GET `/ctrl/key/output`. If absent, the
+    /// output is at `/ctrl/b/{backend}/logs`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub archive: Option<i32>,
 }

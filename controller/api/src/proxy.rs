@@ -226,7 +226,8 @@ pub struct RouteInfo {
     /// Extension: the ttl of the backend's key, in milliseconds; by default the cluster's lease expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Extension: if true, a route without `subdomain` is refused on subdomains, which others may own.
+    /// Extension: if true, a route without `subdomain` works only on the cluster's own host name. It is
+    /// refused on the cluster's subdomains, which may belong to other backends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
     /// Extension: if set, responses to methods other than GET, HEAD and OPTIONS must wait for a
@@ -246,7 +247,7 @@ pub struct RouteInfo {
     /// Extension: the [`crate::key_url::label`] of the backend's key, which scopes the backend's cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_id: Option<String>,
-    /// Extension: identifies the token in [`MessageFromProxy::InUse`]. Static tokens, never revoked, lack it.
+    /// Extension: how the proxy names this token in [`MessageFromProxy::InUse`]. Absent for a static token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<TokenHolder>,
 }
@@ -265,7 +266,7 @@ pub enum NoRoute {
     Ended,
     /// The token belongs to another key's URL.
     WrongHost,
-    /// The key is held with another tag, or it is held or kept running without the URL's template.
+    /// The key is in other use: held with another tag, or held or kept running without the URL's template.
     Held,
     /// The key is free, and an operator has suspended its starts.
     Suspended,

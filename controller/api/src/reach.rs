@@ -66,7 +66,7 @@ pub enum ReachVerdict {
     Partial,
     /// The program depends on a non-member address, such as a load balancer, and saw only some voters there.
     Indirect,
-    /// The program is too old to probe, or did not reply.
+    /// The drone or proxy did not reply, or its version does not support probes.
     Unknown,
 }
 

@@ -95,7 +95,7 @@ impl TemplateConfig {
         self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
     }
 
-    /// Returns whether the template's keys have persistent data, which a new version may have migrated.
+    /// Returns whether the template's keys keep data (`files` or a `mount`) that a new version could migrate.
     pub fn has_own_data(&self) -> bool {
         self.spawn.files.is_some() || self.spawn.has_mount()
     }

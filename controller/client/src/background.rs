@@ -32,11 +32,11 @@ pub(crate) struct LockRounds {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct LeaseClass {
     pub(crate) cluster: ClusterRef,
-    /// The tokio runtime that acquired the lease. It must renew it, since another may be idle or shut down.
+    /// The tokio runtime that acquired the lease and runs its renewals. Other runtimes may be idle or gone.
     pub(crate) runtime: runtime::Id,
     /// The requested ttl, which the cluster may have lowered. It is unknown after `Lease::adopt`.
     pub(crate) ttl_ms: Option<u64>,
-    /// The granted time from renewal to soft deadline. It tells apart locks that got different ttls.
+    /// The time from when a renewal is due until the soft deadline. It depends on the ttl that was granted.
     pub(crate) window_ms: u64,
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct QueuedCall<R> {
     pub(crate) result: oneshot::Sender<R>,
 }
 
-/// A client's batch queues. A queue exists only while a call uses it, so it reveals concurrent calls.
+/// A client's batch queues. A queue is dropped with its last call, so finding one shows a concurrent call.
 #[derive(Debug)]
 pub(crate) struct BatchQueues<R>(Mutex<Vec<Weak<BatchQueue<R>>>>);
 
@@ -55,7 +55,7 @@ impl<R> BatchQueues<R> {
 #[derive(Debug)]
 pub(crate) struct BatchQueue<R> {
     pub(crate) cluster: ClusterRef,
-    /// The tokio runtime that made the calls. It must send them, since another may be idle or shut down.
+    /// The tokio runtime that made the calls and sends their batches. Other runtimes may be idle or gone.
     runtime: runtime::Id,
     state: Mutex<QueueState<R>>,
     /// The body of the last acquisition that had to wait for its key. Identical calls skip batching.
@@ -71,8 +71,8 @@ struct QueueState<R> {
 }
 
 impl<R> BatchQueue<R> {
-    /// Returns how many calls each sending task should take. Splitting the calls into batches lets the client
-    /// and the controller work in parallel. The `Arc` count is the number of calls, as each holds one.
+    /// Returns each sender task's share of the calls. Several batches in flight let the client and the
+    /// controller work in parallel. Every call holds an `Arc` of the queue, so the strong count counts them.
     fn calls_per_sender(self: &Arc<Self>) -> usize {
         (Arc::strong_count(self) / SENDERS_MAX).clamp(UNSPLIT_CALLS, CALLS_MAX)
     }

@@ -134,8 +134,8 @@ impl Client {
         let mut attempts = Attempts::default();
         let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
-                // Ask again if the refusal came late: a long wait is split over several requests, and only
-                // this request's share of it has run out. A final refusal would have come at once.
+                // Keep waiting if only this request's wait ran out: a long wait is split over several
+                // requests. Such a refusal arrives late, whereas a final one arrives at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
@@ -292,7 +292,7 @@ impl Client {
 
     /// Gets one backend, or `None` if the cluster has no record of it.
     pub async fn get_backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
-        // The API has no path for one backend. Listings are sorted by id, so it is the first prefix match.
+        // The API cannot get a single backend, so list by id prefix. An exact match sorts first.
         let filter =
             BackendQuery { prefix: Some(id.to_owned()), page_rows: Some(1), ..BackendQuery::default() };
         let first = std::pin::pin!(self.list_backends(filter)).try_next().await?;

@@ -71,7 +71,7 @@ impl Execution {
         let call = Call { attempt_ms: ATTEMPT_MS, retries_overloaded: true, ..call };
         self.client.run(&call).await.map_err(|error| match error {
             _ if error.kind() == Some(ApiErrorKind::InvalidRequest) => error,
-            // Report an unknown outcome: these errors would claim that nothing ran, but the command has.
+            // Convert these errors to `OutcomeUnknown`: they mean "nothing ran", but the command has started.
             ClientError::Unreachable { .. } | ClientError::Refused(..) => ClientError::OutcomeUnknown {
                 detail: format!("the command has started, and can no longer be reached: {error}"),
             },

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 
 /// Minimum timeout of an attempt in which the controller waits for a drone and its store.
 const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
-/// Minimum timeout for copying files, or for a restore that stops a backend. The controller allows 5 minutes.
+/// Minimum timeout of a file copy, or of a restore that stops a backend. A controller spends up to 5 minutes.
 const LONG_ATTEMPT_MS_MIN: u64 = 360_000;
 
 impl Client {

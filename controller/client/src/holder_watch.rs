@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 
 /// Minimum silence that counts as lost contact. A healthy watch can be silent for 5 s.
 const SILENCE_MS_MIN: u64 = 7_000;
-/// Timeout for fetching a new holder's ttl, which events lack. It is short, as the stream waits meanwhile.
+/// Timeout for fetching a new holder's ttl, which events omit. It is short because it delays the next value.
 const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream of [`Client::watch_holder`].
@@ -138,7 +138,7 @@ impl HolderFollower {
                 return Ok(holder);
             }
         }
-        // Fetch the key as the first row of a prefix listing, in which it sorts before all longer names.
+        // Read the key by a prefix listing of one row, which gives the log index to start the watch from.
         let namespace = Some(self.namespace.clone());
         let prefix = Some(self.name.clone());
         let query = query([("namespace", namespace.clone()), ("prefix", prefix.clone())], Some(1), None);
@@ -164,7 +164,7 @@ impl HolderFollower {
 }
 
 async fn until_silent(contact: LastContact, silence_ms: u64) {
-    // Give the watch time to make contact, since it receives nothing while it is not being polled.
+    // Wait before checking for silence: `contact` is stale if the caller has not polled the watch lately.
     sleep(Duration::from_millis(ROUND_MS_MIN)).await;
     loop {
         let at_ms = contact.at_ms();

@@ -11,7 +11,7 @@ use holdfast_api::{ApiErrorKind, FieldError};
 
 /// Timeout of one deletion. A controller waits 12 s for the backend, and 15 s each to save and delete.
 const DELETE_ATTEMPT_MS: u64 = 50_000;
-/// Maximum attempts to delete a key. They outlast a ten-minute lease of a backend whose drone has died.
+/// Maximum attempts to delete a key. Together they last over ten minutes, so a dead drone's lease can expire.
 const DELETE_ATTEMPTS_MAX: usize = 52;
 
 impl Client {

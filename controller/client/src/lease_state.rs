@@ -48,7 +48,7 @@ pub enum LeaseState {
 #[derive(Debug)]
 pub(crate) struct LeaseSender {
     pub(crate) state: watch::Sender<LeaseState>,
-    /// Whether the holder was told to stop. A new variant of the public [`Lost`] would break callers.
+    /// Whether the holder was told to stop. Not a variant of [`Lost`], since adding one would break callers.
     pub(crate) was_stopped: Arc<AtomicBool>,
 }
 

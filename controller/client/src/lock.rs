@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// How often a new lock is renewed at once if responses are so slow that its renewal is already due.
+/// Maximum renewals of a newly acquired lock before it is returned, if each response arrives already overdue.
 const CONFIRMATIONS_MAX: usize = 3;
 /// Shortest interval between retries while waiting for a key. It equals the controllers' `Retry-After`.
 pub(crate) const ROUND_MS_MIN: u64 = 1_000;
@@ -21,7 +21,7 @@ pub(crate) const WARN_EVERY_MS: u64 = 60_000;
 /// Timeout for undoing a failed or cancelled acquisition. If that fails too, the key is left to expire.
 pub(crate) const WITHDRAW_MS: u64 = 2_000;
 
-/// Returns whether `error` is transient, and says nothing about the key.
+/// Returns whether `error` is a temporary failure of the network or the cluster, so that a retry may succeed.
 pub(crate) fn is_transient(error: &ClientError) -> bool {
     matches!(
         error,
@@ -35,7 +35,7 @@ pub(crate) fn is_transient(error: &ClientError) -> bool {
 pub(crate) fn is_rejection(error: &ClientError) -> bool {
     match error {
         ClientError::Refused(_, status) => (400..500).contains(status) && !matches!(status, 408 | 429),
-        // `BadResponse` is a gateway's error page. Statuses 429 and 502 to 504 never arrive as this variant.
+        // Count a gateway's error page, unless it is a timeout. Statuses 429 and 502-504 map to other errors.
         ClientError::BadResponse { detail, .. } => !detail.starts_with("status 408"),
         _ => false,
     }
@@ -47,7 +47,8 @@ struct Unsettled {
     client: Client,
     /// The request that undoes the acquisition by its random id, or `None` if there is nothing to undo.
     claim: Option<WithdrawClaim>,
-    /// The fencing token, once known. The lock is then released by token, which stores no withdrawal record.
+    /// The fencing token, once known. The key is then freed by a plain release instead of withdrawing
+    /// `claim`, because the cluster must store a record of each withdrawal.
     token: Option<u64>,
 }
 

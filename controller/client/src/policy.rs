@@ -117,8 +117,8 @@ impl Plan {
         }
     }
 
-    /// Records that a controller's name is still being resolved, or that a connect has timed out and the next one gets
-    /// more time. The controller does not count as unreachable yet.
+    /// Postpones giving up on the controllers as unreachable, since a failed connect may just have been slow:
+    /// its name lookup is still running, or the next attempt gets a longer timeout.
     pub(crate) fn may_be_slow(&mut self, now_ms: u64) {
         self.last_contact_ms = now_ms;
     }

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 
 /// How long batching is disabled after a batch was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// How long a batch may go unanswered before the next is sent anyway, in case only its connection is dead.
+/// How long to wait for a batch's response before sending the next batch, in case one connection is dead.
 const STALL: Duration = Duration::from_millis(250);
 
 type Queue = Arc<BatchQueue<SharedAttempt>>;
@@ -73,7 +73,8 @@ impl Transport {
         loop {
             run_ready_tasks().await;
             let Some(calls) = queue.take() else { return };
-            // Send a lone call unbatched, so that it can wait for a key without occupying this task.
+            // Drop the calls, so that their callers send them unbatched. A lone call gains nothing from a
+            // batch, and would occupy this task while it waits for a key.
             if calls.len() == 1 || self.is_falling_back() {
                 continue;
             }
@@ -100,9 +101,9 @@ impl Transport {
     fn settle(&self, queue: &Queue, calls: Vec<QueuedCall<SharedAttempt>>, ended: EndedBatch) {
         let EndedBatch { url, attempt, leader } = ended;
         match attempt.status() {
-            // Resend the calls singly if another cluster responded: each decides whether to switch clusters.
+            // Another cluster responded. Let each caller resend its call, and decide whether to switch to it.
             Some(MISDIRECTED_STATUS) => return,
-            // Stop batching if a gateway or a 0.7 controller rejects it, but do not count the URL as failed.
+            // A gateway or a 0.7 controller rejects batches. Pause batching, but keep using this URL.
             Some(status @ 300..500) if !matches!(status, 408 | 429) => {
                 return self.fall_back(&attempt.detail());
             }

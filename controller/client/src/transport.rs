@@ -30,18 +30,19 @@ use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The status with which a call fails once another cluster has replaced its target cluster.
+/// The HTTP status of a call that reached a different cluster than the one it was meant for.
 pub(crate) const MISDIRECTED_STATUS: u16 = 421;
 /// Maximum response size. A full page of the longest keys is about 5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum bytes of an unexpected response to quote in an error.
 const EXCERPT_BYTES_MAX: usize = 200;
 
-/// Time added to a request's timeout beyond its wait for a key, for a 5 s read and a 5 s commit.
+/// Added to the timeout of a request that waits for a key, to cover the controller's 5 s read and 5 s commit.
 const AFTER_WAIT_MS: u64 = 12_000;
-/// Time for retries after the wait for a key ends, so that a lost last attempt can still be resolved.
+/// How long retries continue after the wait for a key ends, to learn the outcome of an unanswered attempt.
 const LAST_RETRY_MS: u64 = 2_000;
-/// Silence on a request or stream after which its controller is probed. Also the minimum probe timeout.
+/// How long a request or stream may be silent before its controller's health is probed. It is also the
+/// minimum timeout of a probe.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 /// Pause between the requests of a health probe, while the controller names no leader.
@@ -198,7 +199,7 @@ impl Attempt {
             Self::NotConnected(detail) | Self::OtherCluster(detail) | Self::Lost(detail) => {
                 Err(ClientError::Unreachable { detail })
             }
-            // Report `BadResponse`, by which the lease renewer detects a gateway that rejects its requests.
+            // Use `BadResponse`, so that lease renewal can tell when a gateway rejects its requests.
             Self::Garbled(detail) | Self::NotOurs(_, detail) => {
                 Err(ClientError::BadResponse { url: url.to_owned(), detail })
             }
@@ -298,8 +299,8 @@ impl Transport {
         self.run_noting(call, None, options, options.deadline_ms, &mut Attempts::default()).await
     }
 
-    /// Sends a call that may wait for a key. Retries end `options.deadline_ms` after `wait` began. A longer
-    /// `wait` extends them to just past its end, but by no more than `options.deadline_ms` from now.
+    /// Sends a call that may wait for a key, with retries. They end `options.deadline_ms` after `wait` began,
+    /// or shortly after `wait` ends if that is later, but at most `options.deadline_ms` from now.
     pub(crate) async fn run_waiting(
         self: &Arc<Self>,
         call: &Call,
@@ -357,7 +358,7 @@ impl Transport {
         let Some(mut url) = url.or_else(|| self.first_url()) else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
-        // Keep each controller's last failure, so that a dead one does not hide others' TLS errors.
+        // Keep the last error of every controller, so that the final error shows all causes, not just one.
         let mut causes = BTreeMap::new();
         loop {
             let (attempt, needed) = match shared.take() {
@@ -439,7 +440,7 @@ impl Transport {
         self.members.list().next_in_turn(asked, self.now_ms())
     }
 
-    /// Moves the controller at `url` to the end of the order for a while, or until it responds.
+    /// Makes calls prefer other controllers to the one at `url`, for a while or until it responds.
     pub(crate) fn avoid(&self, url: &str) {
         self.members.list().failed(url, self.now_ms());
     }
@@ -455,7 +456,7 @@ impl Transport {
     /// preferred. Never resolves if none is better: the whole cluster may be slow, or have no majority.
     async fn until_other_is_better(&self, url: &str) {
         sleep(PROBE).await;
-        // Probe for the cluster's id if that is in doubt, since a pending request cannot reveal it yet.
+        // If unsure which cluster is at `url`, probe it even if it is the only controller, to learn its id.
         let mut needs_cluster_id = self.members.list().is_unsure_of_cluster();
         let mut limit = PROBE * self.connections.patience().factor();
         loop {

@@ -28,8 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_BYTES_MAX: usize = 1024;
 const PROBES_MAX: usize = 16;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(4);
-/// The pause before each poll of whether all proxies serve the ACME challenge response. Polling skips
-/// unreachable proxies, so the first pause is all the time that they get to receive the response.
+/// The pause before each check that the proxies serve the ACME challenge response. A proxy that this machine
+/// cannot reach is not waited for, so the first pause must be long enough for it to get the response.
 const PROPAGATION_PAUSE: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -41,8 +41,8 @@ pub struct Precheck {
     pub clusters: BTreeSet<String>,
     /// The addresses of the proxies' machines.
     pub proxies: BTreeSet<IpAddr>,
-    /// The number of proxies that have joined, set only for the first certificate order for the cluster's
-    /// name. That order waits for all machines in DNS to join. Later ones must not wait for a dead machine.
+    /// The number of proxies that have joined. If set, the precheck fails until every machine in DNS has
+    /// joined. Only the first order for the cluster's name sets it, so a dead machine blocks no renewal.
     pub joined_during_setup: Option<usize>,
 }
 

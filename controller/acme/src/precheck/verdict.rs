@@ -9,7 +9,7 @@ pub(super) enum PortProbe {
     OurProxy,
     OtherServer,
     Refused,
-    /// The request timed out or had no route, or was not sent.
+    /// No response: the probe timed out, had no route, or was skipped because the address is private.
     Silent,
 }
 
@@ -34,7 +34,7 @@ impl OwnAddresses<'_> {
                 PortProbe::OurProxy => continue,
                 // Ignore a silent IPv6 address: this machine may lack IPv6, and a CA falls back to IPv4.
                 PortProbe::Silent if is_served && address.is_ipv6() => continue,
-                // Use one message for every probe result, so that a tenant cannot probe a foreign server.
+                // Hide the probe's result for a foreign address, or a tenant could use it to scan servers.
                 _ if !self.contains(address) => {
                     format!("which is not a proxy of this cluster; point it at {}", self.host)
                 }
@@ -53,7 +53,7 @@ impl OwnAddresses<'_> {
         Ok(())
     }
 
-    /// Checks a name's DNS for records of departed machines, which [`Self::judge`] may let pass.
+    /// Checks whether `name` resolves to an address that is not a proxy's. Stricter than [`Self::judge`].
     pub fn review(&self, name: &str, probes: &BTreeMap<IpAddr, PortProbe>) -> DnsVerdict {
         let mut served = probes.iter().filter(|(_, probe)| **probe == PortProbe::OurProxy).peekable();
         let is_served = served.peek().is_some();

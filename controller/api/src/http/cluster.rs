@@ -85,7 +85,7 @@ pub struct ClusterInfo {
 pub struct OtherClusterInfo {
     /// The id of the other cluster.
     pub cluster_id: String,
-    /// The other controller's peer address if its cluster replaces this one, and otherwise its URL.
+    /// The other controller's address: its peer address if `is_successor` is true, and otherwise its API URL.
     pub address: String,
     /// Whether the other cluster was restored to replace this one. If false, this is the restored one.
     pub is_successor: bool,

@@ -104,7 +104,7 @@ impl Client {
 /// Runs `work` until it ends or the lease is lost. Either way `work` has been dropped when this returns.
 async fn until_lost<T>(lease: &Lease, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T, Lost> {
     let mut work = pin!(work(lease));
-    // Check the lease before each poll of `work`, since the timer in `Lease::lost` is late after a suspend.
+    // Check the lease before each poll of `work`, since `Lease::lost` wakes up late after a system suspend.
     let while_held =
         poll_fn(
             |context| if lease.is_held() { work.as_mut().poll(context).map(Some) } else { Poll::Ready(None) },

@@ -12,7 +12,7 @@ use std::{io, process, thread};
 use tokio::sync::watch;
 
 const CHECK_EVERY_MS: u64 = 100;
-/// If a lease is first seen lost this long after its soft deadline, the process must have been suspended.
+/// If the watchdog notices a soft deadline at least this late, it assumes that the process was suspended.
 const SLEPT_MS_MIN: u64 = 3 * CHECK_EVERY_MS;
 /// How long the final message may block on standard error.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -82,7 +82,7 @@ fn run() {
     }
 }
 
-/// Returns when the process must end, if `now_ms` is the first check that finds the lease lost.
+/// Returns when to end the process, or `None` if the lease is still held. The caller keeps the first `Some`.
 fn end_at_ms(state: LeaseState, now_ms: u64) -> Option<u64> {
     match state {
         LeaseState::Held(deadlines) if now_ms < deadlines.soft_at_ms => None,

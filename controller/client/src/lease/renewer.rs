@@ -37,7 +37,7 @@ pub(super) struct Renewer {
     namespace: String,
     /// Limits the concurrent requests, and so the connections, of all renewal tasks for locks of one ttl.
     slots: Arc<Semaphore>,
-    /// Only this task locks the schedule, so a caller that borrows a lease's state cannot deadlock with it.
+    /// Only the renewal task locks this, so it cannot deadlock with callers that borrow a lease's state.
     schedule: Mutex<RenewalSchedule>,
 }
 
@@ -101,8 +101,8 @@ impl Renewer {
         let mut awaited = Vec::new();
         while let Some(left_ms) = time_left() {
             let url = self.client.transport.next_in_turn(&mut asked);
-            // The first attempt can reuse a pooled connection. Later ones get a long connect timeout, but
-            // only one per controller at a time, so that they do not pile up in an outage.
+            // Give retries a long connect timeout, but only one per controller at a time, so that they do
+            // not pile up in an outage. The first attempt needs none, as it can reuse a pooled connection.
             let connects_patiently = !take(&mut is_first) && !awaited.contains(&url);
             let is_long = connects_patiently || in_flight.is_empty();
             let attempt_ms = if is_long { left_ms } else { self.client.options().attempt_ms };

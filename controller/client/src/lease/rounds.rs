@@ -14,12 +14,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Maximum renewal requests in flight for the locks of one ttl. A renewal that is running late may exceed it.
 const SLOTS: usize = 6;
-/// The least size that a lock counts as in a renewal request, so that the request's byte limit also caps its
-/// locks at [`ROUND_LOCKS_MAX`]. 4 KiB are reserved for the request's other fields.
+/// Each lock takes at least this many bytes of a renewal request's size budget, so that the budget also
+/// limits the request to [`ROUND_LOCKS_MAX`] locks. 4 KiB of the body are reserved for the other fields.
 const LOCK_BYTES_MIN: usize = (BODY_BYTES_MAX - 4096) / ROUND_LOCKS_MAX;
 /// The size of a lock's JSON without its name.
 const LOCK_FRAME_BYTES: usize = r#"{"name":"","token":18446744073709551615},"#.len();
-/// Maximum number of renewal rounds searched for room for a new lock. The next search continues from there.
+/// How many groups of jointly renewed locks (rounds) a new lock tries to join before it starts a new one.
 const SEARCHED_ROUNDS_MAX: usize = 8;
 
 impl RunningRound {

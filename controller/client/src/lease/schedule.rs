@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 /// How long the locks are renewed one by one after a request to renew them together was refused.
 const FALLBACK_MS: u64 = 60_000;
-/// The longest delay of a new lock's overdue renewal, so that it can share a request with other locks.
+/// The longest that a newly added lock's due renewal is put off, so that it can share a request with others.
 const JOIN_DELAY_MS_MAX: u64 = 1_000;
 
 /// Which locks one request renews: all of the schedule's, or a single one.
@@ -100,7 +100,7 @@ impl RenewalSchedule {
         if self.is_round_in_flight { None } else { self.by_due.first().map(|(due_ms, _)| *due_ms) }
     }
 
-    /// Begins a renewal if one is due. Also returns the time from which it may bypass the request limit.
+    /// Starts a renewal if one is due. Also returns the time after which it may ignore the concurrency limit.
     pub(super) fn begin(&mut self, now_ms: u64) -> Option<(Renewal, u64)> {
         let due_ms = self.next_due_ms().filter(|due_ms| *due_ms <= now_ms)?;
         self.is_round_in_flight = self.locks.len() > 1 && now_ms >= self.singly_until_ms;
